@@ -43,7 +43,7 @@ from headwater.log.lifecycle.entry import LIFE_KEY
 from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
 from headwater.log.snapshots.encoding import Snapshot
 from headwater.log.snapshots.full_and_incremental import FULL, POSITION_KEY, decode_entry
-from headwater.log.snapshots.integrity import PROOF_ERRORS, check_payload
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS, check_payload
 from headwater.tiers import Tier
 from headwater.wire import codec
 
@@ -371,7 +371,7 @@ class Copier:
 
     def _is_intact(self, snapshot: Kept) -> bool:
         if snapshot.value is not None:
-            with suppress(*PROOF_ERRORS):
+            with suppress(*VERIFICATION_ERRORS):
                 fetch = partial(self._source.fetch, self.partition)
                 check_payload(decode_snapshot(snapshot.value, fetch))
                 return True
@@ -427,7 +427,7 @@ def _pointers(entries: Iterable[Kept]) -> Iterator[Kept]:
     """For each snapshot that index entries list, a record at its offset with its agent's key."""
     for kept in entries:
         if kept.value is not None and not kept.key.startswith(b"!"):
-            with suppress(*PROOF_ERRORS):
+            with suppress(*VERIFICATION_ERRORS):
                 for each in decode_entry(kept.value).snapshots:
                     yield Kept(SNAPSHOTS, each.offset, 0, b"%d" % each.offset, kept.key)
 
@@ -460,7 +460,7 @@ class SnapshotCopier:
             return
         try:
             snapshot = decode_snapshot(kept.value, partial(self._source.fetch, partition))
-        except PROOF_ERRORS as error:
+        except VERIFICATION_ERRORS as error:
             log.warning("snapshot %r not replicated: %s", kept.key, error)
             return
         if snapshot.kind == FULL:

@@ -277,7 +277,7 @@ class Backup:
         asked_s = time.monotonic()
         self._passes += 1
         compare = self._passes % _IDLE_PASSES == 0
-        told = self._source.told_ends([copier.partition for copier in copiers])
+        told = self._source.reported_ends([copier.partition for copier in copiers])
         ends, due = dict[int, Offsets](), set[int]()
         for copier in copiers:
             with trying_again(f"partition {copier.partition}", self._errors):
@@ -300,7 +300,7 @@ class Backup:
                         copier.copy(at.indexed, at_s, at)
                     copied[copier.partition] = copier
         has_grown = segments < sum(copier.copies.segments for copier in copiers)
-        self._note_lags(copied, ends | self._source.told_ends(copied) if has_grown else ends)
+        self._note_lags(copied, ends | self._source.reported_ends(copied) if has_grown else ends)
         if self._moments is not None and any(copier.partition == 0 for copier in copiers):
             # One instance does it for all.
             noting = partial(trying_again, errors=self._errors)

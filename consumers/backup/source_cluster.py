@@ -73,7 +73,7 @@ class SourceCluster:
         told = self._survey.ends(topic, range(partitions))
         return [told[p] if p in told else self.end_of(topic, p) for p in range(partitions)]
 
-    def told_ends(self, partitions: Collection[int]) -> dict[int, Offsets]:
+    def reported_ends(self, partitions: Collection[int]) -> dict[int, Offsets]:
         """As :meth:`ends`, by shared requests; without partitions whose leaders answer late."""
         order = INDEX, CHECKPOINTS, SNAPSHOTS  # see `copier`
         told = {topic: self._survey.ends(TOPICS[topic], partitions) for topic in order}

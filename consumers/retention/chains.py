@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from .model import HELD, Stored
+from .model import HELD, LiveSnapshot
 
 Range = tuple[int, int]
 """First and last version, inclusive."""
@@ -19,19 +19,19 @@ class StoredChain:
     ``begin`` is None if the full snapshot was deleted, or has not been read yet.
     """
 
-    begin: Stored | None
-    increments: list[Stored] = field(default_factory=list)
+    begin: LiveSnapshot | None
+    increments: list[LiveSnapshot] = field(default_factory=list)
 
     @property
-    def records(self) -> list[Stored]:
+    def records(self) -> list[LiveSnapshot]:
         """All its records."""
         return [*([self.begin] if self.begin else []), *self.increments]
 
-    def steps(self) -> dict[int, tuple[Stored, ...]]:
+    def steps(self) -> dict[int, tuple[LiveSnapshot, ...]]:
         """For each version at which a record ends, the records that lead there."""
         if self.begin is None:
             return {}
-        found: dict[int, tuple[Stored, ...]] = {self.begin.to_version: (self.begin,)}
+        found: dict[int, tuple[LiveSnapshot, ...]] = {self.begin.to_version: (self.begin,)}
         # In this order the records that lead to the start of an increment precede it. Of two with
         # the same start, the longer one is the merge that replaced the other.
         for inc in sorted(self.increments, key=lambda r: (r.from_version, -r.to_version)):
@@ -40,7 +40,7 @@ class StoredChain:
                 found[inc.to_version] = (*before, inc)
         return found
 
-    def path(self, version: int) -> tuple[Stored, ...]:
+    def path(self, version: int) -> tuple[LiveSnapshot, ...]:
         """The records that lead to ``version``; the last one may include later versions. Empty if
         there is no such path.
         """
@@ -66,7 +66,7 @@ class StoredChain:
         return union(found)
 
 
-def chains_of(records: Iterable[Stored]) -> list[StoredChain]:
+def chains_of(records: Iterable[LiveSnapshot]) -> list[StoredChain]:
     """The chains of one agent, oldest first, those without a full snapshot included.
 
     An increment belongs to the last chain that begins at or before its first version. The last
@@ -83,13 +83,13 @@ def chains_of(records: Iterable[Stored]) -> list[StoredChain]:
     return [lost, *chains] if lost.increments else chains
 
 
-def redundant(chain: StoredChain) -> dict[str, Stored]:
+def redundant(chain: StoredChain) -> dict[str, LiveSnapshot]:
     """Increments by key that a merge has replaced, each with that merge."""
     found = {}
-    widest: Sequence[Stored] = sorted(
+    widest: Sequence[LiveSnapshot] = sorted(
         chain.increments, key=lambda r: (r.from_version, -r.to_version)
     )
-    cover: Stored | None = None
+    cover: LiveSnapshot | None = None
     for inc in widest:
         if cover is not None and inc.to_version <= cover.to_version:
             found[inc.key] = cover
@@ -98,7 +98,7 @@ def redundant(chain: StoredChain) -> dict[str, Stored]:
     return found
 
 
-def held(records: Iterable[Stored]) -> dict[int, Stored]:
+def held(records: Iterable[LiveSnapshot]) -> dict[int, LiveSnapshot]:
     """The snapshots that belong to checkpoints, by version."""
     return {r.to_version: r for r in records if r.kind == HELD}
 

@@ -50,7 +50,7 @@ from headwater.kafka.topics.rewritten import copy_headers, in_first_order, origi
 from headwater.kafka.topics.setup import find_problems
 from headwater.log.messages.dead_letters import MESSAGE_BYTES, decode_letter, encode_letter
 from headwater.log.messages.redeliveries import NOTE_TOPIC, LetterStage, LetterTable
-from headwater.log.records import READERS, RecordKind, encode_outside
+from headwater.log.records import READERS, RecordType, encode_outside
 
 from .kafka import RetentionClient
 
@@ -214,7 +214,7 @@ class TraceRemover:
 
     def _barrier(self) -> bytes:
         return encode_outside(
-            READERS, RecordKind.BARRIER, b"", prev=bytes(32),
+            READERS, RecordType.BARRIER, b"", prev=bytes(32),
             node_id=self._config.node_id, incarnation=bytes(16), created_at=wall_ms(),
         )  # fmt: skip
 

@@ -25,7 +25,7 @@ from headwater.recovery import Recovery
 from headwater.recovery.history.time_travel import at
 from headwater.wire import codec
 
-from .model import Stored
+from .model import LiveSnapshot
 from .plan import Hold
 
 
@@ -44,7 +44,7 @@ class Holder:
     def hold(self, hold: Hold) -> None:
         """Write the snapshot of one checkpoint, and the record that refers to it.
 
-        Raises one of ``PROOF_ERRORS``, :class:`Unprovable` or :class:`PointNotFound` if the state
+        Raises one of ``VERIFICATION_ERRORS``, :class:`Unprovable` or :class:`PointNotFound` if the state
         cannot be recovered, or differs from the checkpoint's.
         """
         marked = hold.checkpoint
@@ -139,7 +139,9 @@ class Holder:
         self._written[checkpoint.agent_id, checkpoint.version] = state
         crash_point("retention.after_hold_commit")
 
-    def _found(self, partition: int, checkpoint: Checkpoint, record: Stored) -> CheckpointState:
+    def _found(
+        self, partition: int, checkpoint: Checkpoint, record: LiveSnapshot
+    ) -> CheckpointState:
         value = self._recovery.fetch(partition, [record.offset]).get(record.offset)
         if value is None:
             raise InvalidState(f"the snapshot at offset {record.offset} was deleted", "pointer")

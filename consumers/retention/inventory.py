@@ -21,7 +21,7 @@ from headwater.log.snapshots.full_and_incremental import INCREMENTAL, POSITION_K
 from headwater.state.runtime.belongings import ATTACHED
 from headwater.wire import codec
 
-from .model import HELD, UNREADABLE, Indexed, Marked, PartitionRecords, State, Stored
+from .model import HELD, UNREADABLE, Indexed, LiveSnapshot, Marked, PartitionRecords, State
 
 log = logging.getLogger("headwater.retention")
 
@@ -30,7 +30,7 @@ _CHUNK = re.compile(r"(.*\0\d+-\d+(?:\0c)?)\0\d+", re.DOTALL)
 _SNAPSHOT = re.compile(r"(.*)\0(\d+)-(\d+)(\0c)?", re.DOTALL)
 _ATTACHED_MARK = msgspec.msgpack.encode(ATTACHED)
 _VALUES: dict[str, type] = {
-    "snapshots": Stored,
+    "snapshots": LiveSnapshot,
     "index": Indexed,
     "checkpoints": Marked,
     "states": State,
@@ -61,7 +61,7 @@ class Followed(msgspec.Struct, omit_defaults=True):
     ``finished`` has the agents that nodes run, and says whether they have finished.
     """
 
-    snapshots: dict[str, Stored] = {}
+    snapshots: dict[str, LiveSnapshot] = {}
     chunks: dict[str, dict[str, int]] = {}
     index: dict[str, Indexed] = {}
     checkpoints: dict[bytes, Marked] = {}
@@ -183,7 +183,7 @@ def snapshot_update(message: Message) -> InventoryUpdate:
     )
 
 
-def _stored(key: str, value: bytes, message: Message) -> Stored:
+def _stored(key: str, value: bytes, message: Message) -> LiveSnapshot:
     agent_id, kind = "", UNREADABLE
     versions = (0, 0)
     more: dict[str, Any] = {}
@@ -196,7 +196,7 @@ def _stored(key: str, value: bytes, message: Message) -> Stored:
             raise
         except HeadwaterError:
             pass  # undecodable, so it is not known what depends on it
-    return Stored(
+    return LiveSnapshot(
         key=key,
         agent_id=agent_id,
         kind=kind,

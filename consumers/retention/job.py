@@ -51,7 +51,7 @@ from headwater.kafka.offsets import offset_of
 from headwater.kafka.produce.writer import TransactionalWriter
 from headwater.kafka.topics import setup
 from headwater.log.checkpoints import is_state_key
-from headwater.log.snapshots.integrity import PROOF_ERRORS
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 from headwater.recovery import Recovery
 
 from .agent_expiry import ExpiryRounds
@@ -95,7 +95,7 @@ _ROUND = 2_000
 _UPDATES = {"index": index_update, "snapshots": snapshot_update, "checkpoints": checkpoint_update}
 
 _NOT_RESTORABLE: tuple[type[HeadwaterError], ...] = (
-    *PROOF_ERRORS,
+    *VERIFICATION_ERRORS,
     Unprovable,
     PointNotFound,
     AgentNotFound,

@@ -28,7 +28,7 @@ _RANKS = {
 _TRIGGERED_MILESTONE_RANK = 1
 
 
-class Stored(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class LiveSnapshot(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """A live record of ``snapshots``, without its payload.
 
     ``written_at`` is the log's timestamp, ``size`` the bytes of key and value. ``exact``: it has a
@@ -122,7 +122,7 @@ class PartitionRecords:
     """
 
     partition: int
-    snapshots: Mapping[str, Stored] = field(default_factory=dict)
+    snapshots: Mapping[str, LiveSnapshot] = field(default_factory=dict)
     chunks: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     index: Mapping[str, Indexed] = field(default_factory=dict)
     checkpoints: Mapping[bytes, Marked] = field(default_factory=dict)

@@ -28,7 +28,7 @@ from headwater.errors import ConfigError
 from headwater.log.lifecycle.deletions import Deletion
 
 from .chains import Range, StoredChain, chains_of, count, held, minus, redundant, union
-from .model import HELD, UNREADABLE, Indexed, Marked, PartitionRecords, State, Stored
+from .model import HELD, UNREADABLE, Indexed, LiveSnapshot, Marked, PartitionRecords, State
 
 SNAPSHOTS, CHECKPOINTS = "snapshots", "checkpoints"
 
@@ -105,7 +105,7 @@ class AgentRecords:
     entry: Indexed | None = None
     policy: bytes = b""
     deletion: Deletion | None = None
-    snapshots: list[Stored] = field(default_factory=list)
+    snapshots: list[LiveSnapshot] = field(default_factory=list)
     checkpoints: list[Marked] = field(default_factory=list)
     states: list[State] = field(default_factory=list)
 
@@ -120,9 +120,9 @@ class Hold:
     """
 
     checkpoint: Marked
-    path: tuple[Stored, ...]
+    path: tuple[LiveSnapshot, ...]
     compression: str
-    held: Stored | None = None
+    held: LiveSnapshot | None = None
 
 
 @dataclass(slots=True)
@@ -378,7 +378,7 @@ def _place(chains: Sequence[StoredChain], version: int) -> int | None:
     return found
 
 
-def _path(chains: Sequence[StoredChain], version: int) -> tuple[Stored, ...]:
+def _path(chains: Sequence[StoredChain], version: int) -> tuple[LiveSnapshot, ...]:
     place = _place(chains, version)
     if place is None:
         return ()
@@ -401,7 +401,7 @@ def _keep_events(chains: Sequence[StoredChain], version: int, verdict: AgentRete
 
 
 def reachable(
-    records: Iterable[Stored],
+    records: Iterable[LiveSnapshot],
     checkpoints: Iterable[int],
     version: int,
     whole: bool,

@@ -44,7 +44,7 @@ _SHED_ALL = ShedPolicy(goal=0.0, most=1.0)
 _REPLY_S = 30.0
 
 
-class Cause(StrEnum):
+class DegradationCause(StrEnum):
     """The cause of a degradation."""
 
     BROKERS = "BROKERS"
@@ -64,22 +64,22 @@ class Action(StrEnum):
     WAIT = "WAIT"
 
 
-ACTIONS: dict[Cause, tuple[Action, ...]] = {
+ACTIONS: dict[DegradationCause, tuple[Action, ...]] = {
     # Only less load makes brokers faster.
-    Cause.BROKERS: (Action.WAIT, Action.THROTTLE),
-    Cause.OVERLOADED_NODE: (Action.MOVE_SOME, Action.THROTTLE),
-    Cause.SLOW_NODE: (Action.RESTART, Action.MOVE_ALL),
-    Cause.SLOW_KIND: (Action.WAIT, Action.THROTTLE),
+    DegradationCause.BROKERS: (Action.WAIT, Action.THROTTLE),
+    DegradationCause.OVERLOADED_NODE: (Action.MOVE_SOME, Action.THROTTLE),
+    DegradationCause.SLOW_NODE: (Action.RESTART, Action.MOVE_ALL),
+    DegradationCause.SLOW_KIND: (Action.WAIT, Action.THROTTLE),
     # No kind is known to be affected; a slow one has a failure of its own.
-    Cause.UNKNOWN: (Action.WAIT,),
+    DegradationCause.UNKNOWN: (Action.WAIT,),
 }
 """The actions to try for each cause, the mildest first."""
 _WORDS: dict[str, str] = {
-    Cause.BROKERS: "the brokers are slow",
-    Cause.OVERLOADED_NODE: "a node is overloaded",
-    Cause.SLOW_NODE: "a node is slower than the others",
-    Cause.SLOW_KIND: "the agents' code or a service that it calls is slow",
-    Cause.UNKNOWN: "the cause is unknown",
+    DegradationCause.BROKERS: "the brokers are slow",
+    DegradationCause.OVERLOADED_NODE: "a node is overloaded",
+    DegradationCause.SLOW_NODE: "a node is slower than the others",
+    DegradationCause.SLOW_KIND: "the agents' code or a service that it calls is slow",
+    DegradationCause.UNKNOWN: "the cause is unknown",
     Action.MOVE_SOME: "moving some agents",
     Action.MOVE_ALL: "moving all slow agents",
     Action.THROTTLE: "throttling",
@@ -87,7 +87,7 @@ _WORDS: dict[str, str] = {
     Action.WAIT: "waiting",
 }
 """How messages describe causes and actions."""
-_OF_ONE_KIND = (Cause.SLOW_NODE, Cause.SLOW_KIND)
+_OF_ONE_KIND = (DegradationCause.SLOW_NODE, DegradationCause.SLOW_KIND)
 """The actions for these causes touch only the slow kind. Other causes affect all of a node's
 agents.
 """
@@ -97,7 +97,7 @@ agents.
 class DegradationDiagnosis:
     """The cause, the nodes that it affects, and the evidence."""
 
-    cause: Cause
+    cause: DegradationCause
     nodes: tuple[str, ...]
     evidence: str
 
@@ -138,7 +138,9 @@ def diagnose(
         return _diagnose_node(name, live_ids, live_step_ms)
     if component_type == "kind":
         return _diagnose_kind(live_ids, live_step_ms)
-    return DegradationDiagnosis(cause=Cause.UNKNOWN, nodes=live_ids, evidence="nothing stands out")
+    return DegradationDiagnosis(
+        cause=DegradationCause.UNKNOWN, nodes=live_ids, evidence="nothing stands out"
+    )
 
 
 def _diagnose_brokers(figure: str, live: Sequence[FleetNode]) -> DegradationDiagnosis | None:
@@ -149,7 +151,7 @@ def _diagnose_brokers(figure: str, live: Sequence[FleetNode]) -> DegradationDiag
         return None
     worst_ms = max(map(_round_trip_ms, live), default=0.0)
     return DegradationDiagnosis(
-        cause=Cause.BROKERS,
+        cause=DegradationCause.BROKERS,
         nodes=_node_ids(live),
         evidence=f"{len(waiting)} of {len(live)} nodes have slow broker replies, up to "
         f"{worst_ms:.0f} ms",
@@ -161,7 +163,7 @@ def _diagnose_overload(nodes: Sequence[FleetNode]) -> DegradationDiagnosis | Non
     if not overloaded:
         return None
     return DegradationDiagnosis(
-        cause=Cause.OVERLOADED_NODE,
+        cause=DegradationCause.OVERLOADED_NODE,
         nodes=_node_ids(overloaded),
         evidence="; ".join(f"on {node.node_id}, {_describe_overload(node)}" for node in overloaded),
     )
@@ -175,12 +177,18 @@ def _diagnose_node(
     others_ms = [ms for other, ms in step_ms.items() if other != node_id]
     if own_ms is None or not others_ms:
         evidence = "there is no other node to compare with"
-        return DegradationDiagnosis(cause=Cause.SLOW_KIND, nodes=(node_id,), evidence=evidence)
+        return DegradationDiagnosis(
+            cause=DegradationCause.SLOW_KIND, nodes=(node_id,), evidence=evidence
+        )
     usual_ms = median(others_ms)
     evidence = f"steps take {own_ms:.0f} ms there and {usual_ms:.0f} ms elsewhere"
     if own_ms < _SLOW_FACTOR * usual_ms:
-        return DegradationDiagnosis(cause=Cause.SLOW_KIND, nodes=live_ids, evidence=evidence)
-    return DegradationDiagnosis(cause=Cause.SLOW_NODE, nodes=(node_id,), evidence=evidence)
+        return DegradationDiagnosis(
+            cause=DegradationCause.SLOW_KIND, nodes=live_ids, evidence=evidence
+        )
+    return DegradationDiagnosis(
+        cause=DegradationCause.SLOW_NODE, nodes=(node_id,), evidence=evidence
+    )
 
 
 def _diagnose_kind(live_ids: tuple[str, ...], step_ms: Mapping[str, float]) -> DegradationDiagnosis:
@@ -188,9 +196,11 @@ def _diagnose_kind(live_ids: tuple[str, ...], step_ms: Mapping[str, float]) -> D
     slow_ids = _outliers(step_ms)
     if not slow_ids:
         evidence = "it is slow on every node"
-        return DegradationDiagnosis(cause=Cause.SLOW_KIND, nodes=live_ids, evidence=evidence)
+        return DegradationDiagnosis(
+            cause=DegradationCause.SLOW_KIND, nodes=live_ids, evidence=evidence
+        )
     evidence = ", ".join(f"steps take {step_ms[node]:.0f} ms on {node}" for node in slow_ids)
-    return DegradationDiagnosis(cause=Cause.SLOW_NODE, nodes=slow_ids, evidence=evidence)
+    return DegradationDiagnosis(cause=DegradationCause.SLOW_NODE, nodes=slow_ids, evidence=evidence)
 
 
 def _describe_overload(node: FleetNode) -> str:

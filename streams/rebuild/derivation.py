@@ -55,7 +55,7 @@ class DerivedPartition:
         return self.gap is not None and not self.history.has_accepted(*self.gap)
 
 
-class Derivation:
+class TableDerivation:
     """Replays the present events of ``target``, and starts from ``archive`` where it has to."""
 
     def __init__(

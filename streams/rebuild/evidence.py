@@ -24,14 +24,14 @@ from headwater.log.messages.inboxes import is_inbox
 from headwater.log.records import SKIPPED, StateChange
 from headwater.log.snapshots.encoding import IndexEntry, Pointer
 from headwater.log.snapshots.full_and_incremental import decode_entry, encode_entry, version_in
-from headwater.log.snapshots.integrity import PROOF_ERRORS, check_head
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS, check_head
 from headwater.log.snapshots.life_table import life_in
 from headwater.wire import codec
 
 from .junctions import UNKNOWN_VERSION, Junction, PartitionHistory
 from .scratch import ScratchStore
 
-_UNREADABLE = (*PROOF_ERRORS, UnsupportedFormat)
+_UNREADABLE = (*VERIFICATION_ERRORS, UnsupportedFormat)
 _NOWHERE = -1
 _RACE_MS = 120_000
 

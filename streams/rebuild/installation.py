@@ -52,7 +52,7 @@ from headwater.log.messages.source_progress import progress_id
 from headwater.log.skips import encode_skip
 from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.log.snapshots.index_lists import decode_rows
-from headwater.log.snapshots.integrity import PROOF_ERRORS
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 from headwater.upgrade.lock import UpgradeLock
 from headwater.upgrade.spool import LogRecord
 from headwater.upgrade.topic_set import Ranges, TopicSet
@@ -132,7 +132,7 @@ class Installation:
         check = PositionCheck(self.committed, self.undecided)
         if name := lacks_markers(self.committed, self.undecided, partition, _INSPECTED, ["events"]):
             check.guard.refuse(f"{name}[{partition}] is a copy with other offsets")
-        with suppress(*PROOF_ERRORS):
+        with suppress(*VERIFICATION_ERRORS):
             index = self.committed.topic("index")
             if self.has("index", partition) and (position := last_position(index, partition)):
                 check.compare_events(position)

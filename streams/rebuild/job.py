@@ -30,7 +30,7 @@ from headwater.upgrade.lock import locked
 from headwater.upgrade.spool import open_spool
 from headwater.upgrade.stopped import abort_transactions
 
-from .derivation import Derivation, DerivedPartition
+from .derivation import DerivedPartition, TableDerivation
 from .installation import Installation
 from .mend_plan import MendingPlan
 from .notes import append_events
@@ -97,7 +97,10 @@ def rebuild(
         backups = config, pins.values(), target.cluster, set(target.identities)
         needs_backup = with_backup and any(target.firsts)
         archive = stack.enter_context(backup_of(*backups)) if needs_backup else None
-        derivation, files = Derivation(target, archive, advance), stack.enter_context(ExitStack())
+        derivation, files = (
+            TableDerivation(target, archive, advance),
+            stack.enter_context(ExitStack()),
+        )
         parts, plan = derivation.run(files.enter_context(open_spool(config))), None
         if any(part.is_damaged for part in parts):
             advance("looking for what is lost")

@@ -25,7 +25,7 @@ from headwater.kafka.produce.writer import Writer, open_writer
 from headwater.log.fold import Head
 from headwater.log.large_patches import PART_BYTES, cut, encode_large
 from headwater.log.lifecycle.entry import LIFE_HEADER, LifeNote, encode_life
-from headwater.log.records import RecordKind, encode_outside
+from headwater.log.records import RecordType, encode_outside
 
 REBUILD_HEADER = "headwater.rebuild"
 _NAMES_A_NOTE, _IN_FLIGHT = 100, 500
@@ -115,7 +115,7 @@ def _put(writer: Writer, topic: str, event: NotedEvent) -> None:
     if mend is not None and len(mend.patch) > PART_BYTES:
         offsets: list[int] = []
         for piece in cut(mend.patch):
-            part = _outside(name, RecordKind.PART, piece)
+            part = _outside(name, RecordType.PART, piece)
             writer.put(topic, partition, name.encode(), part, offsets.append)
             writer.settle()
         mend = mend._replace(patch=encode_large(mend.patch, offsets))
@@ -123,11 +123,11 @@ def _put(writer: Writer, topic: str, event: NotedEvent) -> None:
         header = LIFE_HEADER, encode_life(note)
     else:
         header = REBUILD_HEADER, msgspec.msgpack.encode(note)
-    value = mend.encode() if mend else _outside(name, RecordKind.BARRIER, b"")
+    value = mend.encode() if mend else _outside(name, RecordType.BARRIER, b"")
     writer.put(topic, partition, name.encode(), value, headers=[header])
 
 
-def _outside(name: str, kind: RecordKind, patch: bytes) -> bytes:
+def _outside(name: str, kind: RecordType, patch: bytes) -> bytes:
     return encode_outside(
         name, kind, patch, node_id=WRITER, incarnation=bytes(16), created_at=wall_ms()
     )

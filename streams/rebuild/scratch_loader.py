@@ -21,7 +21,7 @@ from headwater.log.messages.dead_letters import DeadLetter, decode_letter
 from headwater.log.records import parse
 from headwater.log.skips import SKIP_KEY, Skip, decode_skip
 from headwater.log.snapshots.full_and_incremental import version_in
-from headwater.log.snapshots.integrity import PROOF_ERRORS
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 
 from .scratch import ScratchStore
 
@@ -40,7 +40,7 @@ def load_checkpoints(store: ScratchStore, topic: TopicReader, end: int) -> None:
 
 def load_skips(store: ScratchStore, index: TopicReader) -> None:
     """Take the skips in the former index, where alone releases before 0.11.0 wrote them."""
-    with suppress(*PROOF_ERRORS):
+    with suppress(*VERIFICATION_ERRORS):
         for message in index.scan(store.events.partition):
             _take_skip(store, message)
 

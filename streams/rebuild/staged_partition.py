@@ -9,7 +9,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from headwater.backup.live import Places
+from headwater.backup.live import NewOffsets
 from headwater.backup.restore.relocate import Relocation
 from headwater.backup.verify import agent_at
 from headwater.concurrency.clock import wall_ms
@@ -32,7 +32,7 @@ from headwater.log.snapshots.chunks import is_chunk_key
 from headwater.log.snapshots.encoding import IndexEntry
 from headwater.log.snapshots.full_and_incremental import POSITION_KEY, decode_entry, version_in
 from headwater.log.snapshots.index_lists import encode_rows
-from headwater.log.snapshots.integrity import PROOF_ERRORS
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.upgrade.spool import Spool, SpooledLog
 
@@ -92,11 +92,11 @@ def stage(
     """Copy the live records into ``spool``, with their final offsets. Leaves out erased ones."""
     number = store.events.partition
     logs = {n: spool.new(n, number) for n in ("snapshots", "index", "checkpoints", "letters")}
-    places = Places(base=logs["snapshots"].append(wall_ms(), _HOLE_KEY, None) + 1)
+    places = NewOffsets(base=logs["snapshots"].append(wall_ms(), _HOLE_KEY, None) + 1)
     relocation = Relocation(lambda offset: places.find(offset) or _HOLE, None, _HOLE)
     for each in store.snapshots.records:
         if (value := each.value) and version_in(each.key) >= store.erased_below(each.key):
-            with suppress(*PROOF_ERRORS):  # the proof reports it, if an agent needs it
+            with suppress(*VERIFICATION_ERRORS):  # the proof reports it, if an agent needs it
                 value = value if is_chunk_key(each.key) else relocation.snapshot(value)
             places.offsets.append(each.offset)
             logs["snapshots"].append(each.timestamp, each.key, value)
@@ -123,7 +123,7 @@ def _index(
         inboxes = store.values([inbox_id(key.decode(), partitions).encode() for key in living])
         rows, records = rebuilt(own | inboxes, partitions)
         for key, value in (own | records).items():
-            with suppress(*PROOF_ERRORS):
+            with suppress(*VERIFICATION_ERRORS):
                 value = value if key.startswith(b"!") else relocation.entry(value)
             yield key, value
         yield None, encode_rows(dict(sorted(rows.items())))
@@ -143,7 +143,7 @@ def _agents(store: ScratchStore) -> Iterator[bytes]:
                 yield agent
 
 
-def _checkpoints(store: ScratchStore, places: Places) -> Iterator[tuple[bytes, bytes | None]]:
+def _checkpoints(store: ScratchStore, places: NewOffsets) -> Iterator[tuple[bytes, bytes | None]]:
     """The references to checkpoints' own snapshots, then the new records. Where a reference is
     removed, retention writes the snapshot again.
     """

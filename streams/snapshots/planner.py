@@ -27,7 +27,7 @@ from headwater.log.snapshots.full_and_incremental import (
     merge_payloads,
     pack_patches,
 )
-from headwater.log.snapshots.integrity import PROOF_ERRORS, check_payload, split_patches
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS, check_payload, split_patches
 from headwater.state.model import validate
 from headwater.state.patch import decode_patch
 from headwater.state.values.codec import shallow
@@ -378,7 +378,7 @@ class Planner:
         changed, chain, target = draft.changed, draft.chain, draft.segments[-1]
         try:
             agent = self._reader.read_verified(changed.head.agent_id, chain)
-        except PROOF_ERRORS as error:
+        except VERIFICATION_ERRORS as error:
             if not self.may_rebuild:
                 raise
             log.error("agent %r: %s; rebuilding it from events", changed.head.agent_id, error)
@@ -476,7 +476,7 @@ class Planner:
                     raise InvalidState(
                         f"snapshot {snapshot.snapshot_id!r} does not lead to the next one", "chain"
                     )
-        except PROOF_ERRORS as error:
+        except VERIFICATION_ERRORS as error:
             log.error("agent %r: increments not merged: %s", agent_id, error)
             return []
         return older

@@ -11,7 +11,7 @@ from headwater.kafka.offsets import offset_of
 from headwater.log.fold import FoldedAgent, fold, new_agent, restored_agent
 from headwater.log.large_patches import decode_large, join, joined
 from headwater.log.records import parse
-from headwater.log.snapshots.integrity import PROOF_ERRORS, fold_chain
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS, fold_chain
 from headwater.log.snapshots.reader import SnapshotReader
 
 from .store import SnapshotStore
@@ -32,7 +32,7 @@ class CommitReader:
         self._skips = skips
 
     def read_verified(self, agent_id: str, chain: Chain) -> FoldedAgent:
-        """The agent at the end of its chain. Raises one of ``PROOF_ERRORS``."""
+        """The agent at the end of its chain. Raises one of ``VERIFICATION_ERRORS``."""
         if chain.base is not None:
             return restored_agent(chain.base, chain.restored)
         snapshots = (self.snapshots.read(agent_id, pointer) for pointer in chain.pointers)
@@ -51,7 +51,9 @@ class CommitReader:
         agent_id = key.decode()
         agent = new_agent(agent_id)
         start = None
-        with suppress(*PROOF_ERRORS):  # keep what the snapshots before an invalid one have given
+        with suppress(
+            *VERIFICATION_ERRORS
+        ):  # keep what the snapshots before an invalid one have given
             snapshots = (self.snapshots.read(agent_id, pointer) for pointer in chain.pointers)
             for verified, snapshot in fold_chain(snapshots):
                 agent = verified
@@ -62,7 +64,7 @@ class CommitReader:
                     continue
                 try:
                     change = parse(key, message.value(), self._skips)
-                except PROOF_ERRORS:
+                except VERIFICATION_ERRORS:
                     continue  # a dead letter
                 fold(agent, joined(agent.head, change, offset_of(message), self._read_parts))
         if agent.head.hash != target.head.hash:

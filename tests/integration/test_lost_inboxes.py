@@ -8,7 +8,7 @@ import pytest
 import headwater
 from headwater.log.messages.inboxes import least_inbox_version
 from headwater.producer.messages import inbox_writer
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.state.runtime.entries import set_runtime
 from headwater.state.runtime.inbox import CURSOR
 from streams.rebuild import job, rebuild
@@ -93,7 +93,7 @@ def test_a_new_message_wakes_a_sleeping_agent(rebuilt):
 
     damage(rebuilt, "sleeper", 2)
     with compactor(rebuilt), headwater.host(Desk, config=rebuilt, sleep_after="100ms") as hw:
-        eventually(lambda: noted_life(hw._recovery, "sleeper").sleep, 30, "it sleeps")
+        eventually(lambda: read_life(hw._recovery, "sleeper").sleep, 30, "it sleeps")
         hw.send("sleeper", "new")
         assert hw.result("sleeper", timeout=30) == "new"
         assert all(hasattr(each, "state") for each in hw.recover_many())

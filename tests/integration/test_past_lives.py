@@ -13,7 +13,7 @@ from headwater.fleet.records import RouteStatus
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
 from headwater.lifecycle.messages import start_on_message
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.recovery.partition_states import partition_states
 from tests.support.clusters import fresh_config
 from tests.support.living import Echo, node_in_process
@@ -91,9 +91,9 @@ def test_a_stop_holds_for_an_agent_whose_route_is_not_written_yet(
                 )
                 hw.start("a", kind=Echo)
         assert not directory.route("a").needs_node
-        assert noted_life(hw._recovery, "a").status == "RUNNING"
+        assert read_life(hw._recovery, "a").status == "RUNNING"
         hw.stop("a")
-        assert noted_life(hw._recovery, "a").status == "STOPPED"
+        assert read_life(hw._recovery, "a").status == "STOPPED"
 
 
 def test_history_and_replay_of_an_agent_whose_events_are_deleted(headwater_kafka):

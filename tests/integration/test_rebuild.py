@@ -27,7 +27,7 @@ from headwater.local import LocalKafka
 from headwater.log.checkpoints import decode_state, is_held_key, state_key
 from headwater.node.ownership import sleepers
 from headwater.process.program import heartbeats_of
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.recovery.partition_states import partition_states, truncated_tables
 from headwater.recovery.verify import verify
 from headwater.tiers import open_tier
@@ -420,7 +420,7 @@ def test_sleeping_agents_wake_by_their_messages_and_timers(config, tmp_path, mon
         ):
             for name in names:
                 hw.start(name, kind=Sleeper if name == "timer" else Echo, task=3600)
-            eventually(lambda: all(noted_life(hw._recovery, n).sleep for n in names), 60, "asleep")
+            eventually(lambda: all(read_life(hw._recovery, n).sleep for n in names), 60, "asleep")
             await_compacted(config, 1)
         back_up(config, tmp_path)
         prune(config)

@@ -22,7 +22,7 @@ from headwater.kafka.health import broker_clock
 from headwater.kafka.produce.writer import open_writer
 from headwater.kafka.topics.acls import BACKUP, CALLER, OPERATOR
 from headwater.kafka.topics.setup import connect_fleet
-from headwater.log.records import RecordKind
+from headwater.log.records import RecordType
 from headwater.producer.publish.markers import outside_record
 from headwater.tiers import open_tier
 from streams.snapshots import Compactor
@@ -223,7 +223,7 @@ def test_the_past_is_right_whatever_other_clocks_said(config, hw, is_compacted):
         for _ in range(3):
             own(hw, name)
             for key in ("other", name):
-                note = outside_record(hw.lease, key, RecordKind.BARRIER)
+                note = outside_record(hw.lease, key, RecordType.BARRIER)
                 later_ms = clock.wall_ms() + 600_000
                 fast.put(config.topic("events"), 0, key.encode(), note, timestamp_ms=later_ms)
             fast.settle()

@@ -12,7 +12,7 @@ from headwater.fleet.records import RouteStatus
 from headwater.lifecycle.expire import expired_family
 from headwater.log.messages.limits import Allowance, kind_address
 from headwater.producer.limits.tickets import Ticket
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.testing import Harness
 
 SETTINGS = {"max_inbox_messages": 20}
@@ -67,7 +67,7 @@ class Stage:
         life = self.life
         root, is_hosted = (
             life.recovery.recover_or_empty(name),
-            bool(noted_life(life.recovery, name).kind),
+            bool(read_life(life.recovery, name).kind),
         )
         family = alone(expired_family(life.context, root, lambda *_: False, is_hosted=is_hosted))
         with suppress(AgentOwned):

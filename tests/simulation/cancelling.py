@@ -13,7 +13,7 @@ from functools import partial
 import headwater
 from headwater.errors import AgentNotFound, RetryableError
 from headwater.node.hosted import kind_of
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.state.runtime.child_reports import round_of
 from headwater.state.runtime.entries import runtime_of
 from headwater.state.runtime.lifecycle import CLEANS, cancel_reason, children_of, outcome_of
@@ -168,7 +168,7 @@ class CancellingWorld(LivesWorld):
             now = {name: document["step"] for name, document in members.items()}
             if (said, steps) != (is_cancelled, now):
                 raise BrokenPromise(f"{root} had {said}, {steps}; now {is_cancelled}, {now}")
-        if noted_life(hw._recovery, root).cancel is not None:
+        if read_life(hw._recovery, root).cancel is not None:
             yield f"the cancellation of {root} is not completed"
         for name, document in members.items():
             if (is_cancelled or steps) and outcome_of(document) is None:

@@ -42,7 +42,7 @@ from headwater.log.snapshots.integrity import start_agent
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.program import heartbeats_of
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.recovery.verify import verify
 from headwater.tiers import memory
 from tests.simulation import family, fleet, services
@@ -147,7 +147,7 @@ def populate(hw):
 
 
 def life(hw, name):
-    return noted_life(hw._recovery, name)
+    return read_life(hw._recovery, name)
 
 
 def log_of(topic, partition=0):

@@ -21,7 +21,7 @@ from dataclasses import replace
 import headwater
 from headwater.errors import ResultTimeout, RetryableError
 from headwater.lifecycle.queries.confirmation import ask_again
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.state.runtime.entries import NEXT, set_runtime
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.world import World
@@ -38,9 +38,7 @@ def waits(call):
 
 def is_stopped(hw):
     hw.stop(NAME)
-    return (
-        ask_again(hw._context, [NAME], lambda: noted_life(hw._recovery, NAME)).status == "STOPPED"
-    )
+    return ask_again(hw._context, [NAME], lambda: read_life(hw._recovery, NAME)).status == "STOPPED"
 
 
 def keeps_watching(hw):

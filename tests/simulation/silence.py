@@ -22,7 +22,7 @@ from headwater.fleet.records import Escalation
 from headwater.lifecycle.schedules import agent_of
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
-from headwater.recovery.bulk import noted_agent
+from headwater.recovery.bulk import read_head_and_life
 from headwater.state.ids import SCHEDULE_KIND
 from tests.simulation import callers, fleet, services
 from tests.simulation.ledger import BrokenPromise
@@ -223,7 +223,7 @@ class SilenceWorld(World):
         with headwater.connect(self.config("judge")) as hw:
             for name, _ in self._waiting(since_s):
                 agent_id = agent_of(name) if name == "tick" else name
-                head, life = noted_agent(hw._recovery, agent_id)
+                head, life = read_head_and_life(hw._recovery, agent_id)
                 self.say(name, f"is {hw.status(agent_id)} in epoch {head.epoch}; {life.sleep}")
                 self.say(name, f"has the route {hw._directory.route(agent_id)}")
 

@@ -17,7 +17,7 @@ from headwater.log.snapshots.chunks import Fetch
 from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
 from headwater.log.snapshots.full_and_incremental import POSITION_KEY, decode_entry
 from headwater.log.snapshots.index_lists import apply_changes
-from headwater.log.snapshots.integrity import check_head, prove_chain, prove_records, start_agent
+from headwater.log.snapshots.integrity import check_head, start_agent, verify_chain, verify_records
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.state.model import state_hash
 from headwater.state.patch import APPEND, SET, encode_patch
@@ -265,7 +265,7 @@ def check_entry(entry: IndexEntry, truth: FoldedAgent, fetch: Fetch) -> None:
     agent_id = truth.head.agent_id
     chain = chain_at(fetch, agent_id, entry.snapshots)
     records = [fetch([pointer.offset])[pointer.offset] for pointer in entry.snapshots]
-    for proved in (prove_chain(chain, entry), (prove_records(records, entry) or [None])[0]):
+    for proved in (verify_chain(chain, entry), (verify_records(records, entry) or [None])[0]):
         if proved is not None:  # large ones have another form
             assert state_hash(agent_id, proved.document) == state_hash(agent_id, truth.document)
             assert proved.inapplicable == truth.inapplicable
@@ -282,7 +282,7 @@ def check_previous(entry: IndexEntry, fetch: Fetch) -> int:
         pointers = first.previous
         if pointers and pointers[-1].to_version == first.to_version:
             last = msgspec.structs.replace(entry, snapshot_hash=first.to_hash)
-            ended = prove_chain(chain_at(fetch, agent_id, pointers), last)
+            ended = verify_chain(chain_at(fetch, agent_id, pointers), last)
             begun = start_agent(first)
             assert state_hash(agent_id, ended.document) == state_hash(agent_id, begun.document)
     return count

@@ -20,7 +20,7 @@ from consumers.retention.inventory import (
     index_update,
     snapshot_update,
 )
-from consumers.retention.model import PartitionRecords, State, Stored
+from consumers.retention.model import LiveSnapshot, PartitionRecords, State
 from consumers.retention.plan import Hold, RetentionPlan, make_plan
 from headwater.errors import HeadwaterError
 from headwater.log.checkpoint_markers import Note, encode_note
@@ -69,7 +69,7 @@ class Shelf:
         self.followed = Followed()
         self.updates: list[InventoryUpdate | None] = []
         self.attic: dict[int, tuple[str, bytes]] = {}
-        self.ever: dict[str, Stored] = {}
+        self.ever: dict[str, LiveSnapshot] = {}
 
     # What agents do.
 
@@ -273,11 +273,11 @@ class Shelf:
             return state_hash(name, new_document())
         return self._from_events(name, version)
 
-    def _records(self, name: str) -> list[Stored]:
+    def _records(self, name: str) -> list[LiveSnapshot]:
         records = self.followed.snapshots.values()
         return [record for record in records if record.agent_id == name]
 
-    def _walk(self, path: tuple[Stored, ...], version: int) -> FoldedAgent:
+    def _walk(self, path: tuple[LiveSnapshot, ...], version: int) -> FoldedAgent:
         reader = SnapshotReader(0, self.rig.store.fetch_snapshots)
         agent: FoldedAgent | None = None
         for record in path:

@@ -53,7 +53,7 @@ from headwater.kafka.consume.reader import LogEndsEarlier
 from headwater.kafka.consume.shared_consumer import SharedConsumer
 from headwater.kafka.health.memory import trim_heap
 from headwater.log.snapshots.encoding import Pointer
-from headwater.log.snapshots.integrity import PROOF_ERRORS, prove_chain
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS, verify_chain
 from headwater.recovery import Failed
 from headwater.recovery.bulk import owned_heads
 from headwater.recovery.replay import ReplayStep, strict_snapshots
@@ -660,13 +660,13 @@ class StateAuditor:
             entry, _ = self._recovery.lookup(partition, key)
             if entry is None or not entry.snapshots:
                 return ""  # its events hold its state
-            prove_chain(strict_snapshots(self._recovery, partition).read_chain(entry), entry)
+            verify_chain(strict_snapshots(self._recovery, partition).read_chain(entry), entry)
             return self._record_problem(partition, entry.snapshots)
         except LogEndsEarlier as error:
             if not self._has_lost_records(partition):
                 raise
             return str(error)
-        except PROOF_ERRORS as error:
+        except VERIFICATION_ERRORS as error:
             return str(error)
 
     def _record_problem(self, partition: int, pointers: Iterable[Pointer]) -> str:

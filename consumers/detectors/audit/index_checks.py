@@ -47,7 +47,7 @@ from .index_cursors import AGENTS_A_ROUND
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class IndexedAgent:
+class AgentIndexRecords:
     """An agent's records in the index."""
 
     key: bytes
@@ -94,7 +94,7 @@ class IndexView:
             raise PagesOutdated
         return lists
 
-    def agents(self, keys: Collection[bytes]) -> list[IndexedAgent]:
+    def agents(self, keys: Collection[bytes]) -> list[AgentIndexRecords]:
         """Look up the records of agents. Skips inboxes and the index's own keys. Also skips agents
         with an undecodable index entry, which the audit of states reports.
         """
@@ -112,7 +112,7 @@ class IndexView:
         agents = []
         for key, inbox in inbox_of.items():
             with suppress(UndecodableRecord):
-                agent = IndexedAgent(
+                agent = AgentIndexRecords(
                     key=key,
                     head=_head_in(index, key),
                     life=lives[key],
@@ -122,7 +122,7 @@ class IndexView:
                 agents.append(agent)
         return agents
 
-    def life_problems(self, agents: Collection[IndexedAgent]) -> dict[bytes, str]:
+    def life_problems(self, agents: Collection[AgentIndexRecords]) -> dict[bytes, str]:
         """What is wrong with life entries, by the agent's key. An entry that agrees with the rest
         of the index is also compared with its agent's state, which is recovered for that.
         """
@@ -150,7 +150,7 @@ class IndexView:
             if paged.get(key, -1) < offset:
                 yield f"the pages lack the newest record of {key.decode(errors='replace')!r}"
 
-    def row_problems(self, agents: Collection[IndexedAgent]) -> Iterator[str]:
+    def row_problems(self, agents: Collection[AgentIndexRecords]) -> Iterator[str]:
         """A problem for each missing row, and for each sleeper that a message would not wake."""
         agent_of_row = {row: agent.head.agent_id for agent in agents for row in agent.rows}
         for row in self._lists.lacking(agent_of_row):
@@ -215,7 +215,7 @@ def _list_problems(lists: IndexLists) -> Iterator[str]:
         yield "the lists do not have each agent at exactly one stage"
 
 
-def _entry_problem(agent: IndexedAgent) -> str:
+def _entry_problem(agent: AgentIndexRecords) -> str:
     """How a life entry contradicts itself or the rest of the index; empty if it does not."""
     life = agent.life
     if life is LOST_LIFE:
@@ -263,7 +263,7 @@ def _state_problem(life: LifeEntry, document: Document, *, has_waits: bool = Fal
 def route_problems(
     recovery: Recovery,
     partition: int,
-    agents: Collection[IndexedAgent],
+    agents: Collection[AgentIndexRecords],
     known_route: Callable[[str], Route | None],
 ) -> Iterator[str]:
     """A problem for each agent that should run, but that no route offers to a node."""

@@ -26,7 +26,7 @@ class Picked:
         return self.counts[number]
 
 
-class Selection:
+class LiveSelection:
     """Finds the live records of segments, which are added in order from the first one on."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class Selection:
 
 
 @dataclass(slots=True)
-class Places:
+class NewOffsets:
     """The new offsets of one partition's snapshots: the live ones get consecutive offsets from
     ``base`` on.
 
@@ -87,7 +87,7 @@ class Live:
 
     partition: int
     segments: list[Picked]
-    places: Places
+    places: NewOffsets
     records: list[int]
     size_bytes: int = 0
     damaged: list[str] = field(default_factory=list)
@@ -108,8 +108,8 @@ def live(archive: Archive, partition: int, *, damaged: bool = False) -> Live:
     Raises :class:`CorruptData` for a corrupt or missing segment. With ``damaged``, lists them in
     the result and continues.
     """
-    selection = Selection()
-    found = Live(partition, selection.segments, Places(), [0, 0, 0])
+    selection = LiveSelection()
+    found = Live(partition, selection.segments, NewOffsets(), [0, 0, 0])
     unused: list[SegmentName] = []
     if gap := archive.gap(partition):
         if not damaged:

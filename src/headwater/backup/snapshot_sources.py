@@ -26,7 +26,7 @@ from headwater.kafka.topics.layout import read_layout, topics_created_at
 from headwater.log.chain import partition_of
 from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
 from headwater.log.snapshots.encoding import Snapshot
-from headwater.log.snapshots.integrity import PROOF_ERRORS
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 from headwater.tiers import open_tier
 from headwater.tiers.keys import agent_key
 from headwater.wire.compression import Codec, compress, decompress
@@ -134,7 +134,7 @@ def _decoded(values: dict[int, tuple[bytes, bytes]]) -> Iterator[Snapshot]:
             continue
         try:
             yield decode_snapshot(value, fetch)
-        except PROOF_ERRORS:
+        except VERIFICATION_ERRORS:
             continue  # other snapshots may suffice
 
 

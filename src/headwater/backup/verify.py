@@ -18,7 +18,7 @@ from headwater.errors import CorruptData, HeadwaterError, RetryableError, Undeco
 from headwater.log.fold import FoldedAgent
 from headwater.log.snapshots.encoding import IndexEntry
 from headwater.log.snapshots.full_and_incremental import decode_entry
-from headwater.log.snapshots.integrity import check_head, prove_chain
+from headwater.log.snapshots.integrity import check_head, verify_chain
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.state.model import new_document, state_hash
 
@@ -153,7 +153,7 @@ def agent_at(reader: SnapshotReader, entry: IndexEntry) -> FoldedAgent | Headwat
         check_head(entry)
         if not entry.snapshots:
             return FoldedAgent(entry.head, new_document())
-        return prove_chain(reader.read_chain(entry), entry)
+        return verify_chain(reader.read_chain(entry), entry)
     except RetryableError:
         raise
     except HeadwaterError as error:

@@ -55,5 +55,5 @@ def claim_many(
 
 def share_heartbeats(client: Client, heartbeats: HeartbeatTracker) -> None:
     """Let the client's claims and limits use a tracker that the caller feeds."""
-    client._context.claimer.owners.fed = heartbeats
+    client._context.claimer.owners.node_tracker = heartbeats
     client._permits.heartbeats = heartbeats

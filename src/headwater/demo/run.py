@@ -48,7 +48,7 @@ _WRONG_STATES = (FailureType.STATE_CORRUPTION, FailureType.DATA_INCONSISTENCY)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
+class DemoSize:
     """How large the demo is: agents, nodes, and about how many steps an agent has."""
 
     agents: int = 8
@@ -87,7 +87,7 @@ class Result:
         }
 
 
-def run(settings: Settings, narrator: Narrator) -> Result:
+def run(settings: DemoSize, narrator: Narrator) -> Result:
     """Play the demo on the cluster that the environment names, else on a local one of its own.
 
     Raises a :class:`HeadwaterError` if it cannot be played; what went wrong in it is in the result.
@@ -286,7 +286,7 @@ def _doubts(
 def _details(
     kafka: LocalKafka | ExistingKafka,
     plan: Plan,
-    settings: Settings,
+    settings: DemoSize,
     demo: Scenario,
     recovered: dict[str, Recovered],
 ) -> dict[str, Any]:

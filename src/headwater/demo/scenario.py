@@ -18,7 +18,7 @@ from headwater.config.services import VARIABLES
 from headwater.demo.auditor import DIRECTORY, HOLD_FILE, PLAN_FILE, Auditor
 from headwater.demo.gauge import Gauge
 from headwater.demo.plan import Plan
-from headwater.demo.timeline import Narrator, Timeline
+from headwater.demo.timeline import FailureReporter, Narrator
 from headwater.demo.verdict import Kill
 from headwater.diagnostics.text import counted
 from headwater.drill.observer import FleetObserver
@@ -82,7 +82,7 @@ class Scenario:
         self._observer = observer
         self._nodes: list[str] = []
         self.gauge = gauge
-        self.timeline = Timeline(observer, directory, plan, narrator)
+        self.timeline = FailureReporter(observer, directory, plan, narrator)
         self.kills: list[Kill] = []
 
     def start_processes(self, nodes: int) -> None:

@@ -30,7 +30,7 @@ class Narrator(Protocol):
         """So many steps are done."""
 
 
-class Timeline:
+class FailureReporter:
     """Reports failures, recoveries and resumed agents, each once. For one thread.
 
     ``notes`` is the step log so far, and ``done`` the number of each agent's acknowledged steps.

@@ -23,7 +23,7 @@ from headwater.state.runtime.journal import (
 )
 from headwater.state.values.codec import pack
 from headwater.state.values.conversion import Stored
-from headwater.state.values.unknown_fields import OUTDATED, Origins
+from headwater.state.values.unknown_fields import OUTDATED_CLASSES, Origins
 
 
 class TurnCopies:
@@ -106,7 +106,7 @@ class TurnCopies:
     def _check_published(self, stored: dict[str, Any]) -> None:
         """Published values stay if the turn fails, so they must drop no field by themselves."""
         new = self._all_published | stored
-        if OUTDATED:
+        if OUTDATED_CLASSES:
             old = {key: value for key, value in self._old_data().items() if key in new}
             check_replacement(old, new, self._origins, self._control.types)
         self._all_published = new

@@ -33,13 +33,13 @@ from headwater.producer.effects.ledger_writer import LedgerEdit
 from headwater.producer.sessions.session import Session
 from headwater.producer.steps.session_control import SessionControl
 from headwater.state.runtime.entries import FAILING, runtime_of
-from headwater.state.runtime.journal import BARRED, CANCELLED, GRANTED, LATER, PARALLEL, Note
+from headwater.state.runtime.journal import BARRED, CANCELLED, GRANTED, LATER, PARALLEL, NoteKey
 from headwater.state.runtime.ledger import LedgerEntries, RecordedEffect
 from headwater.state.runtime.ledger_notes import StepCall
 from headwater.state.runtime.lifecycle import cancel_reason, is_cleaning, parent_of
 
 T = TypeVar("T")
-_Order = Note[list[int]]
+_Order = NoteKey[list[int]]
 
 MOST_RECORDS = 10_000
 _MOST_NAMED = 5

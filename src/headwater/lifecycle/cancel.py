@@ -82,14 +82,14 @@ from headwater.log.fold import Head
 from headwater.log.lifecycle.entry import NO_LIFE, CancelNote, LifeEntry, LifeNote
 from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.log.messages.inboxes import inbox_id, run_requests
-from headwater.producer.ownership.claim import Taken, release_command, same_session
+from headwater.producer.ownership.claim import ClaimOutcome, release_command, same_session
 from headwater.producer.publish.staged_calls import reading_agent, reading_life
 from headwater.producer.sessions.current import current_agent
 from headwater.producer.sessions.lifetime import releasing, releasing_in_wave, undo_claim
 from headwater.producer.sessions.session import Session
-from headwater.producer.steps.cycle import complete_step, is_asked_again, reopen_if_asked
+from headwater.producer.steps.cycle import complete_step, reopen_if_asked, reopening_message_id
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.state.model import Document
 from headwater.state.runtime.child_reports import own_round
 from headwater.state.runtime.entries import runtime_of, set_runtime
@@ -331,7 +331,7 @@ class Cancellation:
 
     def _claims(
         self, members: Mapping[str, Recovered], seen: Mapping[str, Head], timeout_s: float
-    ) -> Generator[Taken]:
+    ) -> Generator[ClaimOutcome]:
         def objection(head: Head) -> str:
             before = seen[head.agent_id]
             has_moved = head.epoch > before.epoch and head.incarnation != before.incarnation
@@ -447,7 +447,7 @@ class Cancellation:
             return True
         yield from apart()
         if _is_cleaning(found.agent.document):
-            life = noted_life(self._context.recovery, found.agent_id)
+            life = read_life(self._context.recovery, found.agent_id)
             self._route(found, life, is_free=not found.head.owned)
         self._settle(found.agent_id, found.version, found.agent.document)
         return False
@@ -479,13 +479,15 @@ class Cancellation:
                 if not reopening_message(document, run_requests(inbox)):
                     return False
             yield from apart()
-        return bool(is_asked_again(self._context, found.agent_id, document, found.next_offset))
+        return bool(
+            reopening_message_id(self._context, found.agent_id, document, found.next_offset)
+        )
 
     def _has_returned_done(self, found: Recovered) -> bool:
         """An agent without a start stores no outcome for ``DONE``."""
         if start_of(found.agent.document) is not None:
             return False
-        return noted_life(self._context.recovery, found.agent_id).is_finished
+        return read_life(self._context.recovery, found.agent_id).is_finished
 
     def _write(self, name: str, note: CancelNote) -> None:
         self._context.directory.write(name, {}, LifeNote(at=wall_ms(), cancel=note))
@@ -496,7 +498,7 @@ class Cancellation:
     def _kind_of(self, found: Recovered) -> str:
         """Empty unless nodes run it. A command starts an agent without a start in its state."""
         start = start_of(found.agent.document)
-        return start.kind if start else noted_life(self._context.recovery, found.agent_id).kind
+        return start.kind if start else read_life(self._context.recovery, found.agent_id).kind
 
     def _route(self, found: Recovered, life: LifeEntry, *, is_free: bool) -> None:
         """Have a node run its clean-up, also if it was stopped or paused."""

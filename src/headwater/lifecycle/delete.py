@@ -71,7 +71,7 @@ from headwater.producer.sessions.restored import Restored
 from headwater.producer.sessions.session import Session
 from headwater.producer.steps.cycle import DeletedBySession
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.recovery.history.checkpoints import head_of
 from headwater.recovery.history.time_travel import last_state
 from headwater.state.model import Document, new_document
@@ -158,7 +158,7 @@ class AgentDeleter:
         """See ``Session.delete``; the caller holds the session's mutex."""
         how = Duty.ERASE if erase else Duty.DELETE
         with _FamilyDeletion(self._lives, how, CLAIM_TIMEOUT) as deletion:
-            stopped = alone(deletion.owned(session, None, has_turn=True))
+            stopped = alone(deletion.owned(session, None, holds_mutex=True))
             deletion.note(session, stopped)
             alone(deletion.finish(stopped))
         session._block(DeletedBySession(session.agent_id))
@@ -188,7 +188,7 @@ class AgentDeleter:
         """
         recovery, agent_id = self._context().recovery, session.agent_id
         with suppress(UndecodableRecord):  # its index entry is being repaired
-            life = noted_life(recovery, agent_id)
+            life = read_life(recovery, agent_id)
             undo = life.undo if Duty.UNDO in life.owed else None
             if undo and (undo.version, undo.target) != (session.version, target.version):
                 self.delete_returned(recovery.recover_or_empty(agent_id), undo.version)
@@ -411,7 +411,7 @@ class _FamilyDeletion(ExitStack):
             if deletion is None or deletion.erases:
                 return None
             yield from apart()
-            life = noted_life(recovery, agent_id)
+            life = read_life(recovery, agent_id)
             if Duty.UNDO in life.owed and life.undo is not None:
                 # Without the seal: these were deleted, and do not expire.
                 with _FamilyDeletion(self._lives, self._how, self._timeout) as unsealed:
@@ -438,15 +438,15 @@ class _FamilyDeletion(ExitStack):
         return last
 
     def owned(
-        self, session: Session, belonging: Belonging | None, *, has_turn: bool = False
+        self, session: Session, belonging: Belonging | None, *, holds_mutex: bool = False
     ) -> Staged[_Stopped]:
         """An agent that this process owns."""
         agent_id, document = session.agent_id, session._document
         earlier = yield from self._take_back_undoing(agent_id)
         left = deque(self._belongings(agent_id, document))
         left += self._inherited(earlier, document) if earlier else ()
-        remove = partial(self._remove, session, belonging is not None, has_turn)
-        check = session._renew_claim if has_turn else session._check_not_fenced
+        remove = partial(self._remove, session, belonging is not None, holds_mutex)
+        check = session._renew_claim if holds_mutex else session._check_not_fenced
         return _Stopped(agent_id, document, session.version, left, remove, check)
 
     def _belongings(self, agent_id: str, document: Document) -> Iterator[Belonging]:
@@ -468,7 +468,7 @@ class _FamilyDeletion(ExitStack):
     def _look(self, belonging: Belonging) -> Recovered:
         return self._context.recovery.recover_or_empty(belonging.agent_id)
 
-    def _remove(self, session: Session, with_owner: bool, has_turn: bool) -> Staged[None]:
+    def _remove(self, session: Session, with_owner: bool, holds_mutex: bool) -> Staged[None]:
         """Delete one agent."""
         session._check_blocked()
         if self._how == Duty.EXPIRE and not with_owner:
@@ -476,7 +476,7 @@ class _FamilyDeletion(ExitStack):
             component = agent_component(session.agent_id)
             record = audit_record(self._actor, "agent.erased", component, message=self._why)
             yield from auditing(self._context, record)
-        with nullcontext() if has_turn else session._mutex():
+        with nullcontext() if holds_mutex else session._mutex():
             began_ms = self._context.now_ms()
             if not self._erase:
                 yield from apart()

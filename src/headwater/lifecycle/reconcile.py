@@ -27,7 +27,7 @@ from headwater.producer.sessions.lifetime import releasing
 from headwater.producer.sessions.unclaimed import UnclaimedSession
 from headwater.producer.steps.cycle import complete_step
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.recovery.history.checkpoints import head_of
 from headwater.state.runtime.entries import runtime_of
 from headwater.state.runtime.spawns import OUTBOX
@@ -109,7 +109,7 @@ def _write_routes(
     records = recorded.corrections(life, head)
     if (route := records.get(agent_id)) and route.status is not RouteStatus.DONE:
         # The route has the head's epoch, so it would outrank a stop or start that the entry lacks.
-        latest = noted_life(lifecycle.recovery, agent_id)
+        latest = read_life(lifecycle.recovery, agent_id)
         # An undone deletion stops an agent without a note, and so without an epoch.
         is_stopped = latest.status == RouteStatus.STOPPED
         is_undone = is_stopped and latest.born_version >= life.born_version

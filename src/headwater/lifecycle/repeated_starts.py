@@ -8,7 +8,7 @@ from typing import Any
 
 from headwater.errors import AgentExists, StateTooNew
 from headwater.recovery import Recovered, Recovery
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.state.model import Document
 from headwater.state.requests import RequestDigests, request_digests
 from headwater.state.runtime.entries import runtime_of
@@ -72,4 +72,4 @@ def _has_labels(recovery: Recovery, found: Recovered, labels: Mapping[str, str])
     start = start_of(found.agent.document)
     if start is not None and labels.items() <= start.labels.items():
         return True
-    return labels.items() <= noted_life(recovery, found.agent_id).labels.items()
+    return labels.items() <= read_life(recovery, found.agent_id).labels.items()

@@ -77,7 +77,7 @@ from headwater.producer.sessions.unclaimed import UnclaimedSession
 from headwater.producer.steps.cycle import complete_step
 from headwater.producer.steps.traces import TRACE
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_agent, noted_life
+from headwater.recovery.bulk import read_head_and_life, read_life
 from headwater.recovery.history.checkpoints import head_of
 from headwater.state.drafts.draft import StateView
 from headwater.state.ids import check_first_start, is_built_in
@@ -205,12 +205,12 @@ class AgentLives:
         recovery = self._context().recovery
         if parent_version is not None:  # raises if this call is the one that is late
             parent_version(recovery.recover_or_empty(agent_id))
-        if Duty.UNDO in noted_life(recovery, parent).owed:
+        if Duty.UNDO in read_life(recovery, parent).owed:
             raise Conflict(f"agent {agent_id!r} is left from an interrupted restore; try again")
         raise AgentExists(f"agent {agent_id!r} exists already; give the child another id")
 
     def _check_not_being_deleted(self, agent_id: str) -> None:
-        if noted_life(self._context().recovery, agent_id).is_being_deleted:
+        if read_life(self._context().recovery, agent_id).is_being_deleted:
             raise Unavailable(
                 f"agent {agent_id!r} is being deleted, and its id is not free yet; try again"
             )
@@ -219,7 +219,7 @@ class AgentLives:
         recovery, directory = self._context().recovery, self._context().directory
         if (recent := directory.recent_route(agent_id)).is_certain:
             return recent.route or resting(recovery, agent_id)
-        head, life = noted_agent(recovery, agent_id)
+        head, life = read_head_and_life(recovery, agent_id)
         if recent.holds_for(head):
             return recent.route
         route = route_of_life(head, life)
@@ -341,7 +341,7 @@ class AgentLives:
 
     def _resume(self, session: Session) -> None:
         context, name = self._context(), session.agent_id
-        kind = noted_life(context.recovery, name).kind
+        kind = read_life(context.recovery, name).kind
         context.directory.set_status(name, kind, RouteStatus.RUNNING, session.epoch)
 
     def has_version(self, agent_id: str, version: int) -> bool:
@@ -413,7 +413,7 @@ class AgentLives:
         if (start := start_of(document)) is None or outcome_of(document) is not None:
             return
         yield from apart()
-        head, life = noted_agent(context.recovery, agent_id)
+        head, life = read_head_and_life(context.recovery, agent_id)
         if life.status in ("", RouteStatus.RUNNING):
             yield from self._derive_start(agent_id, start, None)
         else:  # it was stopped since, or is the deleted agent, restored
@@ -491,7 +491,7 @@ class AgentLives:
         """Whether a start or a reopening is in the log, which a route does not show yet."""
         if route is None or route.status not in (RouteStatus.DONE, RouteStatus.STOPPED):
             return False
-        life = noted_life(self._context().recovery, route.agent_id)
+        life = read_life(self._context().recovery, route.agent_id)
         return life.has_start and not life.outcome and life.status == RouteStatus.RUNNING
 
     def is_for_nodes(self, found: Recovered) -> bool:
@@ -499,7 +499,7 @@ class AgentLives:
         document = found.agent.document
         if start_of(document) is not None:
             return found.head.owned or outcome_of(document) is None
-        return found.head.owned and bool(noted_life(self._context().recovery, found.agent_id).kind)
+        return found.head.owned and bool(read_life(self._context().recovery, found.agent_id).kind)
 
     def seize(
         self, agent_id: str, timeout_s: float, reason: str = "", seen: int | None = None
@@ -544,14 +544,14 @@ class AgentLives:
         recovery, start = self._context().recovery, start_of(session._document)
         route, is_certain = directory.recent_route(agent_id)
         if not (is_certain or (route is not None and route.epoch >= session.epoch - 1)):
-            head, life = noted_agent(recovery, agent_id)
+            head, life = read_head_and_life(recovery, agent_id)
             if not stands_in(recovery, agent_id, life):
                 route = directory.route(agent_id)
             else:  # the route of a finished agent may still ask for a node
                 route = None if life.outcome else route_of_life(head, life)
         if not self.is_routed(session.recovered, route):
             route = None  # it is late, or the topic was lost
-        named = route or start or noted_life(recovery, agent_id)
+        named = route or start or read_life(recovery, agent_id)
         is_open = outcome_of(session._document) is None
         is_halted = route is not None and not route.needs_node
         if not named.kind or (is_halted and not (is_open and self._runs_by_log(route))):
@@ -578,7 +578,7 @@ class AgentLives:
         context = self._context()
 
         def claim(found: Recovered, wait_s: float) -> Session:
-            return own(context, who, "steal", wait_s, found=found, is_of_act=False)
+            return own(context, who, "steal", wait_s, found=found, outlasts_step=False)
 
         return self._ask_each_owner(
             partial(context.recovery.recover_or_empty, who.agent_id), timeout_s, claim

@@ -25,7 +25,7 @@ from headwater.log.messages.inboxes import InboxRequest, inbox_id
 from headwater.log.records import parse
 from headwater.producer.sessions.context import Context
 from headwater.recovery import Recovered, Recovery
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.recovery.history.time_travel import at, last_state
 from headwater.state.model import Document
 from headwater.state.runtime.belongings import PAGE_PREFIX, thread_labels
@@ -53,7 +53,7 @@ def keep_labels(context: Context, agent_id: str, document: Document, version: in
         return
     # None of these may prevent a deletion, and a sender would get the same error.
     with suppress(UndecodableRecord, Unprovable, AgentNotFound):
-        life = noted_life(context.recovery, agent_id)
+        life = read_life(context.recovery, agent_id)
         are_unknown = bool(life.damage) and not life.labels
         implied = thread_labels(agent_id, document) or _start_labels(document)
         if are_unknown or life.labels == implied:
@@ -93,7 +93,7 @@ def find_returning(recovery: Recovery, target: Recovered, last: Recovered | None
     if is_last_kept:  # retention keeps the events for as long
         labels = _labels_at_deletion(recovery, agent_id, labels)
     with suppress(UndecodableRecord):  # its index entry is being repaired
-        labels = noted_life(recovery, agent_id).labels or labels  # any since the deletion win
+        labels = read_life(recovery, agent_id).labels or labels  # any since the deletion win
     return Returning(labels=None if labels == _start_labels(past) else labels, inbox=returning)
 
 

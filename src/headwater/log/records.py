@@ -27,7 +27,7 @@ NO_PATCH = b"\xc0"
 """MessagePack's nil, which applies to no state. It replaces a patch that cannot be read."""
 
 
-class RecordKind(StrEnum):
+class RecordType(StrEnum):
     """What a record does; see ``schemas/StateChange.avsc``."""
 
     CLAIM = "CLAIM"
@@ -123,13 +123,13 @@ def _check(key: bytes, change: StateChange) -> None:
         raise UndecodableRecord(
             f"key {key!r} differs from the record's agent id {change.agent_id!r}"
         )
-    if change.kind == RecordKind.BARRIER and change.agent_id == READERS:
+    if change.kind == RecordType.BARRIER and change.agent_id == READERS:
         return
     try:
         check_agent_id(change.agent_id)
     except ConfigError as error:
         raise UndecodableRecord(str(error)) from error
-    if change.kind in (RecordKind.BARRIER, RecordKind.PART):
+    if change.kind in (RecordType.BARRIER, RecordType.PART):
         return
     if change.kind == "CLAIM" and (change.nonce is None or change.prev is not None):
         raise UndecodableRecord("a claim must have a nonce and no prev")
@@ -139,7 +139,7 @@ def _check(key: bytes, change: StateChange) -> None:
 
 def encode_outside(
     agent_id: str,
-    kind: RecordKind,
+    kind: RecordType,
     patch: bytes,
     *,
     node_id: str,
@@ -186,7 +186,7 @@ _LAST = [bytes((i,)) for i in range(0x80)]
 _CONTINUED = [bytes((i | 0x80,)) for i in range(0x80)]
 # The two branches of an Avro union with null, which is how an optional field is stored.
 _NULL, _SOME = b"\x00", b"\x02"
-_ENCODED_TYPES = {kind.value: encode_long(number) for number, kind in enumerate(RecordKind)}
+_ENCODED_TYPES = {kind.value: encode_long(number) for number, kind in enumerate(RecordType)}
 _NONCE_BYTES = 16
 
 

@@ -241,14 +241,14 @@ class CommandQueue:
 
     def _wait_aside(self, queued: QueuedCommand, is_over: Callable[[], bool]) -> None:
         """Take a command out of the order until ``is_over``, and then put it last."""
-        has_turn = threading.Event()
+        is_admitted = threading.Event()
         self._remove(queued)
         with self.tasks.spare_thread():
             try:
                 queued.reply.keep_alive_until(is_over)
             finally:
-                self._enter(queued, lambda _: has_turn.set())
-            queued.reply.keep_alive_until(has_turn.is_set)
+                self._enter(queued, lambda _: is_admitted.set())
+            queued.reply.keep_alive_until(is_admitted.is_set)
 
     def flush(self) -> None:
         """Send new results. Call this every few milliseconds."""

@@ -39,7 +39,7 @@ from headwater.log.lifecycle.causes import NO_ROOM, PERSON, Cause
 from headwater.node.background import TaskPool
 from headwater.node.hosted import DONE, AgentKind, HostedAgent, ReplayedAgent, by_every_name
 from headwater.node.limits.permit_waits import deferral_s
-from headwater.node.limits.queue_places import Places
+from headwater.node.limits.queue_places import QueuePlaces
 from headwater.node.outbox import Outbox
 from headwater.node.ownership.claim_rule import ClaimResult, Pauses, is_lasting
 from headwater.node.ownership.route_checks import RouteChecks
@@ -114,7 +114,7 @@ class AgentHost:
         """The kinds of which an agent has used its inbox."""
         self._lock = threading.Lock()
         self.clock, self.now_ms = self._now_s, wall_ms
-        self.places = Places(self.life, kinds, self._now_s, wiring)
+        self.places = QueuePlaces(self.life, kinds, self._now_s, wiring)
         self.async_steps, self.thread_steps = self._new_drivers(threads)
 
     _now_s = staticmethod(suspended_clock)

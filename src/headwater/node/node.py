@@ -54,7 +54,7 @@ from headwater.node.commands import CommandExecutor
 from headwater.node.fleet_follower import FleetFollower, RouteListeners
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
-from headwater.node.limits.admission import Admission
+from headwater.node.limits.admission import WorkAdmission
 from headwater.node.monitoring.health import HealthEndpoint
 from headwater.node.monitoring.heartbeat_report import HeartbeatReporter
 from headwater.node.monitoring.metrics import NodeMetrics
@@ -170,7 +170,7 @@ class Node:
     def _add_parts(self, on_alive: Callable[[], None] | None) -> None:
         """Create the parts that need the host. Each gets only those before it."""
         config, settings, host, fleet = self.config, self.settings, self.host, self.fleet
-        self.admission = Admission(host, self.lease, self._backlog_s)
+        self.admission = WorkAdmission(host, self.lease, self._backlog_s)
         self.reclaimer = Reclaimer(host, self.admission.claims)
         self.orphans = OrphanClaimer(host, fleet)
         self.guard = LeaseGuard(

@@ -53,7 +53,12 @@ from headwater.log.races import Losers
 from headwater.log.records import parse
 from headwater.log.snapshots.encoding import IndexEntry
 from headwater.log.snapshots.full_and_incremental import snapshot_key
-from headwater.log.snapshots.integrity import PROOF_ERRORS, check_time, prove_chain, prove_records
+from headwater.log.snapshots.integrity import (
+    VERIFICATION_ERRORS,
+    check_time,
+    verify_chain,
+    verify_records,
+)
 from headwater.recovery.index import IndexPartition
 from headwater.recovery.recover import Failed, Recovered, Recovery
 from headwater.state.ids import is_built_in
@@ -140,14 +145,14 @@ def _is_agent_key(key: bytes) -> bool:
     return bool(key) and not key.startswith(b"!") and not is_inbox(key)
 
 
-def noted_life(recovery: Recovery, agent_id: str) -> LifeEntry:
+def read_life(recovery: Recovery, agent_id: str) -> LifeEntry:
     """One agent's life entry at the end of the log, including the life notes in the tail."""
-    _, life, _ = noted_until(recovery, agent_id)
+    _, life, _ = read_life_until(recovery, agent_id)
     return life
 
 
 def life_as_of(recovery: Recovery, recovered: Recovered) -> LifeEntry:
-    """Like :func:`noted_life`, but only at least as far as ``recovered`` was read. That saves the
+    """Like :func:`read_life`, but only at least as far as ``recovered`` was read. That saves the
     request for the end of the log.
     """
     key, partition = recovered.agent_id.encode(), recovered.partition
@@ -156,23 +161,23 @@ def life_as_of(recovery: Recovery, recovered: Recovered) -> LifeEntry:
     try:
         tails, _ = _read_tails(recovery, partition, index, {key}, until)
     except Unprovable:  # events were deleted since
-        return noted_life(recovery, recovered.agent_id)
+        return read_life(recovery, recovered.agent_id)
     head = (index.entry(key) or _no_entry(key)).head
     _, life = _fold_life(recovery, head, index.life(key), tails.get(key, ()))
     return life
 
 
-def noted_agent(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEntry]:
-    """One agent's head, and its :func:`noted_life`.
+def read_head_and_life(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEntry]:
+    """One agent's head, and its :func:`read_life`.
 
     Raises :class:`UndecodableRecord` if its index entry is damaged.
     """
-    head, life, _ = noted_until(recovery, agent_id)
+    head, life, _ = read_life_until(recovery, agent_id)
     return head, life
 
 
-def noted_until(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEntry, int]:
-    """Like :func:`noted_agent`, but also returns the offset after the last event read."""
+def read_life_until(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEntry, int]:
+    """Like :func:`read_head_and_life`, but also returns the offset after the last event read."""
     key, partition = agent_id.encode(), recovery.partition_of(agent_id)
     index, tails, end = _read_index_and_tails(recovery, partition, {key}, lives=True)
     indexed_head = (index.entry(key) or _no_entry(key)).head
@@ -247,21 +252,21 @@ def _read_portions(recovery: Recovery, agent_ids: Sequence[str] | None) -> Itera
 
 
 def look_many(
-    recovery: Recovery, agent_ids: Iterable[str], *, glancing: bool = False
+    recovery: Recovery, agent_ids: Iterable[str], *, may_be_stale: bool = False
 ) -> Iterator[Recovered | Failed]:
     """Like :func:`recover_many`, but also returns agents that do not exist.
 
-    With ``glancing``, tails come from the follower where it has them, and may lack the newest
+    With ``may_be_stale``, tails come from the follower where it has them, and may lack the newest
     records; see :meth:`Recovery.recover_recent`.
     """
     for partition, keys in recovery.by_partition(agent_ids):
         assert keys is not None  # since `agent_ids` is not None
-        if recovery.is_distant and not glancing and len(keys) == 1:
+        if recovery.is_distant and not may_be_stale and len(keys) == 1:
             # A single recovery reads snapshots and tail at the same time, and a bulk read does not.
             (key,) = keys
             yield _recover_alone(recovery.recover_or_empty, key.decode())
             continue
-        for portion in _read_or_fail(recovery, partition, keys, glancing=glancing):
+        for portion in _read_or_fail(recovery, partition, keys, may_be_stale=may_be_stale):
             yield from _recover_portion(recovery, portion, asked_for=True, missing_ok=True)
 
 
@@ -375,14 +380,14 @@ def _read_snapshots(
 
 
 def _read_or_fail(
-    recovery: Recovery, partition: int, wanted: set[bytes] | None, *, glancing: bool = False
+    recovery: Recovery, partition: int, wanted: set[bytes] | None, *, may_be_stale: bool = False
 ) -> Iterator[_Portion]:
     """Like :func:`_read_partition`, but an error goes into a last portion, for each wanted agent
     that was not yielded yet. Without ``wanted`` those agents are unknown, so the error is raised.
     """
     remaining = None if wanted is None else set(wanted)
     try:
-        for portion in _read_partition(recovery, partition, wanted, glancing=glancing):
+        for portion in _read_partition(recovery, partition, wanted, may_be_stale=may_be_stale):
             if remaining is not None:
                 remaining.difference_update(agent.key for agent in portion.agents)
             yield portion
@@ -394,10 +399,12 @@ def _read_or_fail(
 
 
 def _read_partition(
-    recovery: Recovery, partition: int, wanted: set[bytes] | None, *, glancing: bool = False
+    recovery: Recovery, partition: int, wanted: set[bytes] | None, *, may_be_stale: bool = False
 ) -> Iterator[_Portion]:
     """Read the entries, tails and snapshots of some agents (None: of all) in a partition."""
-    index, tails, end = _read_index_and_tails(recovery, partition, wanted, glancing=glancing)
+    index, tails, end = _read_index_and_tails(
+        recovery, partition, wanted, may_be_stale=may_be_stale
+    )
     keys = index.entries.keys() | tails.keys() if wanted is None else wanted
     without_snapshots: list[ReadAgent] = []
     with_snapshots: dict[bytes, IndexEntry] = {}
@@ -439,7 +446,7 @@ def _recover_portion(
                 agent, warning = _verify_snapshots(recovery, portion.partition, read, agent_id)
                 losers = Losers()
                 recovery.fold_tail(agent, read.tail, losers)
-        except PROOF_ERRORS:
+        except VERIFICATION_ERRORS:
             # A single recovery also tries a newer index entry, and the other layers.
             yield _recover_alone(recovery.recover, agent_id)
             continue
@@ -484,12 +491,12 @@ def _verify_snapshots(
     # The fast path works on the raw records. If it fails for any reason, the general path reads
     # what is missing, and raises the error that counts.
     verified = None
-    with suppress(LookupError, ValueError, *PROOF_ERRORS):
+    with suppress(LookupError, ValueError, *VERIFICATION_ERRORS):
         records = [read.values[pointer.offset] for pointer in entry.snapshots]
-        verified = prove_records(records, entry)
+        verified = verify_records(records, entry)
     if verified is None:
         snapshots = recovery.snapshots(partition, values=read.values).read_chain(entry)
-        verified = prove_chain(snapshots, entry), snapshots[-1].created_at
+        verified = verify_chain(snapshots, entry), snapshots[-1].created_at
     agent, created_at = verified
     newest = entry.snapshots[-1]
     name = snapshot_key(agent_id, newest.from_version, newest.to_version)
@@ -546,16 +553,16 @@ def _read_index_and_tails(
     wanted: set[bytes] | None,
     *,
     lives: bool = False,
-    glancing: bool = False,
+    may_be_stale: bool = False,
 ) -> _IndexAndTails:
     """Read the index entries and tails of some agents (None: of all) in a partition."""
     read_index = partial(recovery.index_of, partition, wanted, lives=lives)
-    if glancing:
+    if may_be_stale:
         index, log_end = read_index(), None
     else:
         index, log_end = recovery.with_events_end(partition, read_index)
     try:
-        if glancing and wanted:
+        if may_be_stale and wanted:
             recent = recovery.recent_tail(partition, wanted, index.next_offset)
             if recent is not None:
                 events, end = recent

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
 from headwater.log.snapshots.full_and_incremental import INCREMENTAL
-from headwater.log.snapshots.integrity import PROOF_ERRORS
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 from headwater.log.snapshots.reader import MISSING, SnapshotReader
 
 # The key of a snapshot record, with its first and last version. Keys of chunks do not match.
@@ -112,7 +112,7 @@ def walk_back(
         yield SnapshotChain(pointers=pointers, hash=end_hash)
         try:
             full = reader.read(agent_id, pointers[0])
-        except PROOF_ERRORS as error:
+        except VERIFICATION_ERRORS as error:
             if getattr(error, "check", "") != MISSING:
                 warn(f"{error}; older snapshots cannot be found")
             return

@@ -37,7 +37,12 @@ from headwater.log.records import StateChange, parse
 from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
 from headwater.log.snapshots.encoding import IndexEntry, Snapshot
 from headwater.log.snapshots.full_and_incremental import INCREMENTAL
-from headwater.log.snapshots.integrity import PROOF_ERRORS, check_payload, extend_agent, start_agent
+from headwater.log.snapshots.integrity import (
+    VERIFICATION_ERRORS,
+    check_payload,
+    extend_agent,
+    start_agent,
+)
 from headwater.recovery.log_reader import LogReader
 from headwater.state.model import Document, new_document, state_hash
 
@@ -54,7 +59,7 @@ LOG_LAYERS = (NEWEST, OLDER, CHECKPOINT, EVENTS)
 OTHER_LAYERS = (REPLICA, BACKUP, DEPENDENCIES)
 ALL = LOG_LAYERS + OTHER_LAYERS
 
-_UNREADABLE: tuple[type[HeadwaterError], ...] = (*PROOF_ERRORS, Unprovable)
+_UNREADABLE: tuple[type[HeadwaterError], ...] = (*VERIFICATION_ERRORS, Unprovable)
 
 Rebuild = Callable[[str], Document | None]
 """Derives an agent's state from its declared dependencies; None if it has none."""
@@ -226,7 +231,7 @@ class Search:
         intact = {}
         for increments in self._increments.values():
             for snapshot in increments:
-                with suppress(*PROOF_ERRORS):
+                with suppress(*VERIFICATION_ERRORS):
                     check_payload(snapshot)
                     intact[snapshot.to_version, snapshot.from_version] = snapshot
         ordered = (intact[versions] for versions in sorted(intact))
@@ -296,7 +301,7 @@ class Search:
         for increment in sorted(increments, key=lambda snapshot: -snapshot.to_version):
             try:
                 extend_agent(agent, increment)
-            except PROOF_ERRORS as error:
+            except VERIFICATION_ERRORS as error:
                 problem = str(error)
             else:
                 return increment, ""
@@ -451,13 +456,13 @@ def read_snapshots(
                 chunks[offset] = value
             else:
                 records[offset] = key, value
-    except PROOF_ERRORS as error:  # records before the damage are still good
+    except VERIFICATION_ERRORS as error:  # records before the damage are still good
         tried.append(Attempt(layer=OLDER, version=None, refused=str(error)))
     snapshots = {}
     for offset, (key, value) in records.items():
         try:
             snapshots[offset] = decode_snapshot(value, lambda _: chunks)
-        except PROOF_ERRORS as error:
+        except VERIFICATION_ERRORS as error:
             refused = f"{key.decode(errors='replace')!r}: {error}"
             tried.append(Attempt(layer=OLDER, version=None, refused=refused))
     return snapshots
@@ -472,7 +477,7 @@ def read_events(log: LogReader, partition: int, agent_id: str, until: int = 0) -
         value = message.value() or b""
         try:
             change = parse(key, value, log.skips)
-        except PROOF_ERRORS:
+        except VERIFICATION_ERRORS:
             continue
         if change.kind != "PART":  # read again when a change refers to it
             own.append(Event(offset=offset_of(message), change=change, value=value))

@@ -257,7 +257,7 @@ class LogReader:
         }
         if followed:
             with suppress(Unavailable), self.undecided.lend() as reader:
-                ends = reader.told_ends(self.config.topic("events"), sorted(followed))
+                ends = reader.reported_ends(self.config.topic("events"), sorted(followed))
         return [ends.get(number) for number in partitions]
 
     def events(

@@ -33,7 +33,12 @@ from headwater.log.fold import (
 from headwater.log.lifecycle.deletions import ERASES
 from headwater.log.records import SKIPPED, StateChange, parse
 from headwater.log.snapshots.encoding import IndexEntry
-from headwater.log.snapshots.integrity import PROOF_ERRORS, check_head, fold_chain, fold_to_version
+from headwater.log.snapshots.integrity import (
+    VERIFICATION_ERRORS,
+    check_head,
+    fold_chain,
+    fold_to_version,
+)
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.recovery.bulk import read_chains
 from headwater.recovery.chains import SnapshotChain, walk_back
@@ -233,7 +238,7 @@ def begin_replays(
             reader = strict_snapshots(recovery, partition, read.values)
             try:
                 anchors[read.key] = _find_anchor(reader, entries[read.key], first, position)
-            except PROOF_ERRORS as error:
+            except VERIFICATION_ERRORS as error:
                 empty = new_agent(read.key.decode(errors="replace"))
                 replays[read.key] = AgentReplay(empty, error=error)
     until = max((anchor.replay.offset for anchor in anchors.values()), default=first)
@@ -258,7 +263,7 @@ def begin_at_oldest(recovery: Recovery, agent_id: str, first: int) -> AgentRepla
         raise Unprovable(f"agent {agent_id!r}: no snapshot leads to an event that is kept")
     try:
         return _find_anchor(strict_snapshots(recovery, partition), entry, first, position).replay
-    except PROOF_ERRORS as error:
+    except VERIFICATION_ERRORS as error:
         raise Unprovable(f"agent {agent_id!r}: {error}", [str(error)]) from error
 
 
@@ -308,14 +313,14 @@ class _Anchor:
                 continue
             # A run may know only how many versions it adds, so count back from the anchor.
             version = head.version - (run.end.version - run.start.version)
-            with suppress(*PROOF_ERRORS):
+            with suppress(*VERIFICATION_ERRORS):
                 agent = self._state_at(reader, 0 if run.resets else version)
                 agent.head = msgspec.structs.replace(run.start, version=version)
                 return AgentReplay(agent, run.offset)
         return self.replay
 
     def _state_at(self, reader: SnapshotReader, version: int) -> FoldedAgent:
-        """The agent at a version, from its snapshots. Raises one of ``PROOF_ERRORS``."""
+        """The agent at a version, from its snapshots. Raises one of ``VERIFICATION_ERRORS``."""
         agent_id = self.replay.agent.head.agent_id
         if version == 0:
             return new_agent(agent_id)
@@ -334,7 +339,7 @@ class _Anchor:
 def _find_anchor(reader: SnapshotReader, entry: IndexEntry, first: int, position: int) -> _Anchor:
     """Find an agent's anchor in a partition whose oldest event is at offset ``first``.
 
-    Raises one of ``PROOF_ERRORS`` if the indexed snapshots are needed and fail verification.
+    Raises one of ``VERIFICATION_ERRORS`` if the indexed snapshots are needed and fail verification.
     """
     agent_id = entry.head.agent_id
     chains = _chains_since(reader, entry, first)
@@ -348,7 +353,7 @@ def _find_anchor(reader: SnapshotReader, entry: IndexEntry, first: int, position
                 if snapshot.events_offset >= first:
                     return _Anchor(AgentReplay(agent, snapshot.events_offset), chains, runs)
                 runs[1:] = [_EventRun(first, agent.head, agent.head)]
-        except PROOF_ERRORS:
+        except VERIFICATION_ERRORS:
             if chain is chains[-1]:  # after an older chain, the next one may still serve
                 raise
     # Retention deletes only events whose changes are in snapshots. The deleted events after the
@@ -362,7 +367,7 @@ def _find_anchor(reader: SnapshotReader, entry: IndexEntry, first: int, position
 def _chains_since(reader: SnapshotReader, entry: IndexEntry, first: int) -> list[SnapshotChain]:
     """An agent's chains, oldest first, from the last one that begins before offset ``first``."""
     chains = []
-    with suppress(*PROOF_ERRORS):
+    with suppress(*VERIFICATION_ERRORS):
         for chain in walk_back(entry, reader, warn=lambda _: None):
             chains.append(chain)
             if reader.read(entry.head.agent_id, chain.pointers[0]).events_offset < first:

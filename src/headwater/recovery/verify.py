@@ -21,7 +21,7 @@ from headwater.kafka.offsets import offset_of
 from headwater.log.fold import Admission, FoldedAgent, Head, admit
 from headwater.log.records import parse
 from headwater.log.snapshots.encoding import IndexEntry, Snapshot
-from headwater.log.snapshots.integrity import PROOF_ERRORS, prove_chain
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS, verify_chain
 from headwater.recovery.bulk import read_chains, recover_partition
 from headwater.recovery.recover import Failed, OnProgress, Recovered, Recovery
 from headwater.recovery.replay import (
@@ -256,8 +256,8 @@ class _PartitionCheck:
         try:
             chain = strict_snapshots(self._recovery, self._partition, values).read_chain(entry)
             self._milestones[key] = [_milestone(snapshot) for snapshot in chain]
-            prove_chain(chain, entry)
-        except PROOF_ERRORS as error:
+            verify_chain(chain, entry)
+        except VERIFICATION_ERRORS as error:
             self._chain_problems.setdefault(key, []).append(str(error))
 
     def _replay(
@@ -376,7 +376,7 @@ class _PartitionCheck:
 
 def is_undecided(failed: Failed) -> bool:
     """Whether an error leaves open whether the agent's records are correct."""
-    return not (is_answer(failed.error) or isinstance(failed.error, PROOF_ERRORS))
+    return not (is_answer(failed.error) or isinstance(failed.error, VERIFICATION_ERRORS))
 
 
 def _summarize(result: Recovered | Failed) -> _RecoverySummary | Failed:

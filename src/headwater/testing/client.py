@@ -33,13 +33,13 @@ from headwater.recovery.followers.replicas import StateReplicas
 from headwater.state.runtime.lifecycle import kind_name
 from headwater.testing.memory import (
     Crash,
+    EnclosingFleet,
     MemoryClaimer,
     MemoryClaims,
     MemoryDirectory,
     MemoryInboxes,
     MemoryOutcomes,
     MemoryProcess,
-    Surroundings,
 )
 from headwater.testing.transactions import MemoryTransaction
 
@@ -174,7 +174,7 @@ class AgentIds(list[str]):
 
 
 class _MemoryStatuses(StatusReader):
-    def __init__(self, fleet: Surroundings, directory: MemoryDirectory) -> None:
+    def __init__(self, fleet: EnclosingFleet, directory: MemoryDirectory) -> None:
         super().__init__(fleet.recovery, directory)
         self._fleet = fleet
 
@@ -192,7 +192,7 @@ class _MemoryStatuses(StatusReader):
 
 @dataclass(slots=True)
 class _SteppedResult:
-    fleet: Surroundings
+    fleet: EnclosingFleet
     watch: ResultWatch
 
     def wait(self) -> Any:
@@ -208,7 +208,7 @@ class _SteppedResult:
 
 @dataclass(slots=True)
 class _SteppedCall:
-    fleet: Surroundings
+    fleet: EnclosingFleet
     call: AgentCall
 
     @property
@@ -241,7 +241,7 @@ async def _on_own_thread(wait: Callable[[], Any]) -> Any:
 
 @dataclass(slots=True)
 class _SteppedWatch:
-    fleet: Surroundings
+    fleet: EnclosingFleet
     watch: Watch[Any]
     check: Callable[[], None]
 

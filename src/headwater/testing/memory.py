@@ -19,7 +19,13 @@ from headwater.log.messages.inboxes import is_inbox
 from headwater.log.records import READERS
 from headwater.producer.effects.ledger_writer import LocalOutcomes, OutcomeId
 from headwater.producer.messages.inboxes import FollowedInbox, Inboxes
-from headwater.producer.ownership.claim import Claimant, Claimer, Taken, Takeover, release_command
+from headwater.producer.ownership.claim import (
+    Claimant,
+    Claimer,
+    ClaimOutcome,
+    Takeover,
+    release_command,
+)
 from headwater.producer.ownership.held_claims import Claims
 from headwater.producer.ownership.lease import INCARNATION_BYTES
 from headwater.producer.publish.pending import PendingRecord
@@ -32,7 +38,7 @@ class Crash(BaseException):
     """The process has died. Not an Exception, so that an agent's handlers do not run."""
 
 
-class Surroundings(Protocol):
+class EnclosingFleet(Protocol):
     """What a process needs of the `MemoryFleet` that it belongs to."""
 
     cluster: MemoryCluster
@@ -67,7 +73,7 @@ class MemoryProcess:
     """
 
     def __init__(
-        self, fleet: Surroundings, dies_at: Callable[[str], bool] = lambda _: False
+        self, fleet: EnclosingFleet, dies_at: Callable[[str], bool] = lambda _: False
     ) -> None:
         self.fleet, self.cluster = fleet, fleet.cluster
         self.node_id, self.incarnation = "harness", secrets.token_bytes(INCARNATION_BYTES)
@@ -152,7 +158,7 @@ class MemoryProcess:
 class MemoryOutcomes(LocalOutcomes):
     """Effects age by both clocks, and their calls get the planned errors."""
 
-    def __init__(self, fleet: Surroundings) -> None:
+    def __init__(self, fleet: EnclosingFleet) -> None:
         super().__init__()
         self._fleet = fleet
 
@@ -263,11 +269,11 @@ class MemoryClaimer(Claimer):
         tracker: object = None,
         objection: Callable[[Head], str] | None = None,
         *,
-        is_of_act: bool = True,
+        outlasts_step: bool = True,
     ) -> Takeover:
         """See ``Claimer``."""
         return _MemoryTakeover(
-            self._recovery, self._lease, self, None, objection, is_of_act=is_of_act
+            self._recovery, self._lease, self, None, objection, outlasts_step=outlasts_step
         )
 
 
@@ -281,7 +287,7 @@ class _MemoryTakeover(Takeover):
         timeout_s: float,
         replicas: Mapping[str, Recovered],
         **options: Any,
-    ) -> Generator[Taken]:
+    ) -> Generator[ClaimOutcome]:
         process: MemoryProcess = self._lease
         left, deadline_s = dict.fromkeys(names), process.now_s() + timeout_s
 

@@ -19,13 +19,13 @@ from headwater.lifecycle.reconcile import settle_life
 from headwater.log.messages.inboxes import is_inbox
 from headwater.state.runtime.belongings import attached_to
 from headwater.testing.client import MemoryClient
-from headwater.testing.memory import MemoryProcess, Surroundings
+from headwater.testing.memory import EnclosingFleet, MemoryProcess
 
 
 class MemoryServices:
     """Completes the acts that a crash has interrupted, wakes sleepers, and lets agents expire."""
 
-    def __init__(self, fleet: Surroundings) -> None:
+    def __init__(self, fleet: EnclosingFleet) -> None:
         self._fleet, self._cluster = fleet, fleet.cluster
         self._unchecked: dict[str, None] = {}
         self._blocked: dict[str, None] = {}

@@ -24,7 +24,7 @@ from headwater.log.fold import OUTSIDE, PATCHING, RESETTING, Admission, FoldedAg
 from headwater.log.large_patches import PART_BYTES, cut, encode_large, joined
 from headwater.log.records import FOLD_VERSION, NO_PATCH, StateChange, parse
 from headwater.log.snapshots.encoding import IndexEntry
-from headwater.log.snapshots.integrity import PROOF_ERRORS
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 from headwater.state.model import new_document
 from headwater.state.patch import whole_patch
 from headwater.upgrade.records import decode
@@ -199,7 +199,7 @@ class EventTranslation:
             else:
                 try:
                     return replace(change, patch=whole_patch(self._snapshots.resolve(origin)))
-                except PROOF_ERRORS as error:
+                except VERIFICATION_ERRORS as error:
                     self.lost.append(
                         f"agent {change.agent_id!r}: the state that it took from agent "
                         f"{origin.agent!r} is gone: {error}"

@@ -8,7 +8,7 @@ from headwater.errors import CorruptData
 from headwater.log.checkpoints import Checkpoint, decode_checkpoint
 from headwater.log.snapshots.encoding import Pointer
 from headwater.log.snapshots.exports import decode_export, split_export
-from headwater.log.snapshots.integrity import PROOF_ERRORS, check_pointer, start_agent
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS, check_pointer, start_agent
 from headwater.state.model import Document
 from headwater.upgrade.snapshots import OldSnapshots
 from headwater.upgrade.values import convert, convert_hash
@@ -24,7 +24,7 @@ def read_export(data: bytes) -> tuple[Checkpoint, Document]:
         return _converted(decode_checkpoint(record), value)
     except CorruptData:
         raise
-    except PROOF_ERRORS as error:
+    except VERIFICATION_ERRORS as error:
         raise CorruptData(f"invalid checkpoint file: {error}", "record") from error
 
 

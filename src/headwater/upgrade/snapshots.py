@@ -46,7 +46,7 @@ class _OriginBase(msgspec.Struct, frozen=True, array_like=True):
     take: int = _ALL
 
 
-class Origin(msgspec.Struct, frozen=True, kw_only=True):
+class SnapshotOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """The state of ``agent`` that ``patches`` make from the snapshots ``base``."""
 
     agent: str
@@ -55,10 +55,10 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     patches: tuple[bytes, ...] = ()
 
 
-def read_origin(data: bytes) -> Origin | None:
+def read_origin(data: bytes) -> SnapshotOrigin | None:
     """The origin in a patch or payload, if it has one."""
     try:
-        return msgspec.msgpack.decode(data, type=Origin)
+        return msgspec.msgpack.decode(data, type=SnapshotOrigin)
     except msgspec.DecodeError:
         return None
 
@@ -66,7 +66,7 @@ def read_origin(data: bytes) -> Origin | None:
 class OldSnapshots:
     """Reads snapshots with current values and state hashes, but their old chain hashes and offsets.
 
-    ``fetch`` gives access to a partition. Each method raises one of ``PROOF_ERRORS`` unless the
+    ``fetch`` gives access to a partition. Each method raises one of ``VERIFICATION_ERRORS`` unless the
     result matches the stored checksums and state hashes.
     """
 
@@ -101,7 +101,7 @@ class OldSnapshots:
             raise UndecodableRecord("a snapshot refers to no state")
         return pack(self.resolve(origin, depth + 1))
 
-    def resolve(self, origin: Origin, depth: int = 0) -> Document:
+    def resolve(self, origin: SnapshotOrigin, depth: int = 0) -> Document:
         """The state that an origin refers to."""
         agent = new_agent(origin.agent)
         for base in origin.base:

@@ -39,7 +39,7 @@ from headwater.log.snapshots.full_and_incremental import (
     encode_entry,
     snapshot_key,
 )
-from headwater.log.snapshots.integrity import PROOF_ERRORS, start_agent
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS, start_agent
 from headwater.state.model import state_hash
 from headwater.upgrade.events import EventTranslation, OldAgent
 from headwater.upgrade.records import decode
@@ -131,7 +131,7 @@ class _PartitionTranslation:
     def _noting_damage(self, topic: str, key: bytes) -> Iterator[None]:
         try:
             yield
-        except PROOF_ERRORS as error:
+        except VERIFICATION_ERRORS as error:
             name = key.decode(errors="replace").replace("\0", " ")
             self._result.damaged.append(f"{topic}[{self._number}], record {name!r}: {error}")
 

@@ -40,7 +40,7 @@ from headwater.lifecycle.repeated_starts import check_repetition
 from headwater.log.lifecycle.entry import LifeEntry
 from headwater.log.lifecycle.waits import INTERRUPT
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.state.ids import MAX_AGENT_ID_BYTES, check_not_own
 from headwater.state.json_patch import json_value, replacing
 from headwater.state.runtime.entries import FAILING, runtime_of
@@ -242,7 +242,7 @@ class CallerAgents:
             if not self._hw.client.cancel(name, reason=reason, timeout=_OWNER_S):
                 raise _finished()
         except AgentOwned, AuthenticationFailed:  # the role `caller` cannot command a node
-            life = noted_life(self._life.recovery, name)
+            life = read_life(self._life.recovery, name)
             if life.cancel is None and not life.is_cancelled:
                 raise
 
@@ -315,11 +315,11 @@ class CallerAgents:
         return asyncio.get_running_loop().time() + timeout_s
 
     async def _in_turn(self, call: Callable[[], T], wait_s: float = 0.0) -> T:
-        async with self._turn():
+        async with self._admitted():
             return await self._in_time(in_thread(call), wait_s)
 
     @asynccontextmanager
-    async def _turn(self) -> AsyncIterator[None]:
+    async def _admitted(self) -> AsyncIterator[None]:
         """Surrounds a request's first reads. Its time begins again when it leaves the queue.
         Otherwise an overloaded worker would begin each request too late, and complete none.
         """
@@ -362,7 +362,7 @@ class CallerAgents:
             return found, stored_outcome(self._life, found.agent_id, document, end)
 
         async with AsyncExitStack() as turn:
-            await turn.enter_async_context(self._turn())
+            await turn.enter_async_context(self._admitted())
             found, ended = await self._in_time(in_thread(read))
             if ended is None:
                 await turn.aclose()

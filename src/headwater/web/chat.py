@@ -126,7 +126,7 @@ class ChatRequest(CallerAgents):
             name = inbox_id(self._name, self._life.recovery.partitions)
             return self._life.context.replica.newest(name).agent.document
 
-        async with self._turn():
+        async with self._admitted():
             self._inbox = await self._in_time(in_thread(read))
             self._run = ChatRun(
                 self._hw, self._exposed, self._name, self._given, self._types.schemas

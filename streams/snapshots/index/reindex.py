@@ -23,7 +23,7 @@ from headwater.log.checkpoints import is_held_key
 from headwater.log.fold import PATCHING, Admission, Head, admit, advance, genesis
 from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
 from headwater.log.snapshots.full_and_incremental import INCREMENTAL, decode_entry, encode_entry
-from headwater.log.snapshots.integrity import PROOF_ERRORS, extend_agent, start_agent
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS, extend_agent, start_agent
 from headwater.recovery import Recovery
 from headwater.recovery.fallbacks import Events, read_events, read_snapshots
 from headwater.recovery.index import read_entry
@@ -156,7 +156,7 @@ def _newest_chain(agent_id: str, snapshots: Mapping[int, Snapshot]) -> _Verified
         base = snapshots[offset]
         if base.kind == INCREMENTAL or is_held_key(base.snapshot_id.encode()):
             continue
-        with suppress(*PROOF_ERRORS):  # an older chain may lead to the same version
+        with suppress(*VERIFICATION_ERRORS):  # an older chain may lead to the same version
             chain = _chain_from(offset, snapshots, increments)
             if chain.head.version > best.head.version:
                 best = chain
@@ -169,7 +169,7 @@ def _chain_from(
     """Verify the chain that begins with the full snapshot at ``base_offset``.
 
     ``increments`` has the offsets of increments, by the version and hash that they extend. Raises
-    one of ``PROOF_ERRORS``.
+    one of ``VERIFICATION_ERRORS``.
     """
     agent = start_agent(snapshots[base_offset])
     offsets = [base_offset]

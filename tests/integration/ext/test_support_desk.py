@@ -22,7 +22,7 @@ from examples.mock_server import FiveAtOnce, mock_server
 from examples.support_desk import topics
 from headwater.concurrency.clock import wall_ms
 from headwater.local import LocalKafka
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.recovery.verify import verify
 from headwater.testing import Harness, crash_at_every_point
 from headwater.upgrade.topic_set import TopicSet
@@ -408,7 +408,7 @@ def test_through_a_rebuild_after_pruning_that_is_killed_once(tmp_path, monkeypat
         results.wait_for({*numbers} - {*REFUNDS})
 
     def are_asleep():
-        return all(noted_life(hw._recovery, f"ticket-{n}").sleep for n in EARLY_REFUNDS)
+        return all(read_life(hw._recovery, f"ticket-{n}").sleep for n in EARLY_REFUNDS)
 
     def accounts():
         with headwater.connect(config) as reader:

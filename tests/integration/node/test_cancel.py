@@ -14,7 +14,7 @@ from headwater.cli import cli
 from headwater.node.hosted import load_kinds
 from headwater.node.node import Node, NodeSettings
 from headwater.process.supervise import child_environment
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 from tests.support.stage import compacting
@@ -112,7 +112,7 @@ def test_running_steps_are_interrupted_and_the_kind_cleans_up(hw):
     assert hw.recover("a").state.data == {"unknown": ["call"]}
     assert [each.payload["error"] for each in hw.inbox("a")] == ["it was cancelled: withdrawn"]
     assert {"a", "a/child"} <= {*hw.agents(status="cancelled")} & {*hw.agents(status="failed")}
-    assert not noted_life(hw._recovery, "a").owed
+    assert not read_life(hw._recovery, "a").owed
 
 
 def test_a_stopped_agent_cleans_up_and_a_restore_does_not_revive_it(hw):

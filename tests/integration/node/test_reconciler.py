@@ -28,7 +28,7 @@ from headwater.lifecycle.reconcile import settle_life
 from headwater.log.lifecycle.entry import DeletionNote
 from headwater.log.messages.inboxes import inbox_id
 from headwater.producer.sessions.session import Session
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.state.runtime.lifecycle import wait_of
 from headwater.state.runtime.spawns import spawns_of
 from tests.support.clusters import fresh_config
@@ -205,7 +205,7 @@ def test_a_start_does_not_take_its_kind_from_the_late_route_of_an_ids_first_life
     late = route_without_node("rekinded", "Former", RouteStatus.RUNNING, 0, "")
     monkeypatch.setattr(hw._directory, "recent_route", lambda *_: RecentRoute(late))
     assert not hw.start("rekinded", kind="Unhosted")
-    life = noted_life(hw._recovery, "rekinded")
+    life = read_life(hw._recovery, "rekinded")
     assert (life.kind, life.status) == ("Unhosted", "RUNNING")
 
 
@@ -268,7 +268,7 @@ def test_a_late_route_does_not_resume_a_stopped_agent(hw):
 def test_no_route_is_derived_from_an_entry_that_lacks_a_stop(headwater_kafka):
     with headwater.connect(new_config(headwater_kafka)) as hw:
         hw.start("halted", kind=Echo)
-        behind = noted_life(hw._recovery, "halted")
+        behind = read_life(hw._recovery, "halted")
         hw.stop("halted")
         hw._own("halted", None, timedelta(seconds=PATIENCE)).release()
         settle_life(hw._life, "halted", behind, RecordedRoutes(), lambda *_: None)
@@ -280,7 +280,7 @@ def test_no_route_is_derived_from_an_entry_that_lacks_a_start(headwater_kafka, i
     with headwater.connect(new_config(headwater_kafka)) as hw:
         hw.start("resumed", kind=Echo)
         hw.stop("resumed")
-        behind = noted_life(hw._recovery, "resumed")
+        behind = read_life(hw._recovery, "resumed")
         soon(lambda: wall_ms() > behind.status_at, "the clock advances")
         hw.start("resumed", kind=Echo)
         if is_claimed:
@@ -301,7 +301,7 @@ def delete_and_restore(hw, name):
 def test_no_route_is_derived_from_an_entry_that_lacks_an_undone_deletion(headwater_kafka):
     with headwater.connect(new_config(headwater_kafka)) as hw:
         hw.start("back", kind=Echo)
-        behind = noted_life(hw._recovery, "back")
+        behind = read_life(hw._recovery, "back")
         delete_and_restore(hw, "back")
         settle_life(hw._life, "back", behind, RecordedRoutes(), lambda *_: None)
         assert hw._directory.route("back").status is RouteStatus.STOPPED
@@ -329,8 +329,8 @@ def test_removed_labels_do_not_remove_those_of_a_later_start(headwater_kafka, mo
         hw.start("named", kind=Echo, labels={"of": "start"})
         as_format_3(hw, LABELS + "witness", labels_record("witness", {"of": "witness"}))
         with compacting(config):
-            soon(lambda: noted_life(hw._recovery, "witness").labels, "routes are compared")
-        assert noted_life(hw._recovery, "named").labels == {"of": "start"}
+            soon(lambda: read_life(hw._recovery, "witness").labels, "routes are compared")
+        assert read_life(hw._recovery, "named").labels == {"of": "start"}
 
 
 @pytest.mark.long
@@ -387,7 +387,7 @@ def test_a_start_resumes_an_agent_whose_route_has_overtaken_its_stop(headwater_k
         late = route_without_node("halted", "Echo", RouteStatus.RUNNING, epoch, "")
         hw._directory.write("halted", {"halted": late})
         hw.start("halted", kind=Echo)
-        assert noted_life(hw._recovery, "halted").status == "RUNNING"
+        assert read_life(hw._recovery, "halted").status == "RUNNING"
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ from headwater.lifecycle.queries.finder import Selection
 from headwater.log.snapshots.index_lists import LifeStage
 from headwater.node.ownership import sleepers
 from headwater.process.program import heartbeats_of
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from streams.snapshots.index import page_writer
 from streams.snapshots.routes import spare_routes
 from tests.support.clusters import fresh_config
@@ -52,9 +52,7 @@ def soon(condition, what):
 
 
 def falls_asleep(hw, name):
-    soon(
-        lambda: noted_life(hw._recovery, name).sleep and not hw._directory.route(name), "it sleeps"
-    )
+    soon(lambda: read_life(hw._recovery, name).sleep and not hw._directory.route(name), "it sleeps")
 
 
 def test_a_message_or_a_due_time_wakes_an_agent(running):

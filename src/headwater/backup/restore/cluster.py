@@ -62,7 +62,7 @@ from headwater.log.checkpoints import POLICY_KEY, is_state_key
 from headwater.log.lifecycle.entry import LIFE_KEY
 from headwater.log.snapshots.chunks import is_chunk_key
 from headwater.log.snapshots.full_and_incremental import POSITION_KEY
-from headwater.log.snapshots.integrity import PROOF_ERRORS
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 
 Advance = Callable[[str], None]
 _AHEAD = 2
@@ -327,7 +327,7 @@ class _Writing:
     def _snapshot(self, line: Line, item: Item, value: bytes) -> None:
         if not is_chunk_key(item.key):
             # Copy an undecodable record unchanged, so that the offsets of later ones are right.
-            with suppress(*PROOF_ERRORS):
+            with suppress(*VERIFICATION_ERRORS):
                 value = self._relocations[line.partition].snapshot(value)
         self._put(line, item, value)
 
@@ -335,7 +335,7 @@ class _Writing:
         moved: bytes | None = value
         if is_state_key(item.key):
             moved = None
-            with suppress(*PROOF_ERRORS):
+            with suppress(*VERIFICATION_ERRORS):
                 moved = self._relocations[line.partition].state(value)
         if moved is not None:
             self._put(line, item, moved)
@@ -350,7 +350,7 @@ class _Writing:
             return
         try:
             moved = relocation.entry(value)
-        except PROOF_ERRORS:
+        except VERIFICATION_ERRORS:
             if not self._partial:
                 raise
             self.lost.append(item.key.decode(errors="replace"))

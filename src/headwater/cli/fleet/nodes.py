@@ -244,9 +244,9 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
 def _ending(recovery: Recovery, route: Route) -> str:
     """FAILED or CANCELLED for an agent that has ended so. Its route says DONE."""
     from headwater.log.lifecycle.entry import FAILED
-    from headwater.recovery.bulk import noted_life
+    from headwater.recovery.bulk import read_life
 
-    if route.status != "DONE" or (life := noted_life(recovery, route.agent_id)).outcome != FAILED:
+    if route.status != "DONE" or (life := read_life(recovery, route.agent_id)).outcome != FAILED:
         return ""
     return "CANCELLED" if life.is_cancelled else "FAILED"
 

@@ -608,13 +608,13 @@ def demo(agents: int, workers: int, steps: int, as_json: bool) -> Exit:
     with the nodes' own record, and with an uninterrupted run. Exits with 1 if anything is lost,
     repeated or different.
     """
-    from headwater.demo.run import Settings, run
+    from headwater.demo.run import DemoSize, run
 
     os.environ.update(environment())  # for the child processes
     # Training a class archive takes ten times as long as it would save in the demo's one start.
     os.environ.setdefault("HEADWATER_KAFKA_ARCHIVE", "0")
     silence_client_logs()
-    settings = Settings(agents=agents, workers=workers, steps=steps)
+    settings = DemoSize(agents=agents, workers=workers, steps=steps)
     with stop_signals(Exit.FAILED), _Narrator() as narrator:
         result = run(settings, narrator)
     if as_json:

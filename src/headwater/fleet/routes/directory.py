@@ -42,7 +42,7 @@ from headwater.log.chain import partition_of
 from headwater.log.fold import Head
 from headwater.log.lifecycle.causes import PERSON
 from headwater.log.lifecycle.entry import LIFE_HEADER, LifeNote, encode_life
-from headwater.log.records import RecordKind, encode_outside
+from headwater.log.records import RecordType, encode_outside
 
 _TOPIC = "routes"
 _STALE_S = 3600.0
@@ -82,7 +82,7 @@ class NoteWriter:
     ) -> DeliveryReport:
         """Send an empty BARRIER of the time ``at`` with a header, without waiting."""
         value = encode_outside(
-            agent_id, RecordKind.BARRIER, b"",
+            agent_id, RecordType.BARRIER, b"",
             node_id=self.node_id, incarnation=self.incarnation, created_at=at,
         )  # fmt: skip
         return sender.send(

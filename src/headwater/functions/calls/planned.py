@@ -35,7 +35,7 @@ class _SharedOptions(TypedDict, total=False):
     result_type: Any
 
 
-class ReadOptions(_SharedOptions, total=False):
+class ReadCallOptions(_SharedOptions, total=False):
     """See :meth:`FunctionContext.read`."""
 
     attempts: int | None
@@ -66,7 +66,7 @@ class StatedCall:
     """See `READ_MAX_ATTEMPTS`."""
 
 
-_CALL_OPTIONS, _READ_OPTIONS = ([*each.__annotations__] for each in (CallOptions, ReadOptions))
+_CALL_OPTIONS, _READ_OPTIONS = ([*each.__annotations__] for each in (CallOptions, ReadCallOptions))
 
 
 def state_call(

@@ -14,7 +14,7 @@ from headwater.functions.call_sites import Clause, Surroundings
 from headwater.functions.replay import Halt, Replay, Unwinding
 from headwater.functions.sagas.task_bugs import TaskBugs
 from headwater.producer.effects.call_errors import causes_of
-from headwater.state.runtime.journal import CAUGHT, CAUGHT_FROM_TASK, Note
+from headwater.state.runtime.journal import CAUGHT, CAUGHT_FROM_TASK, NoteKey
 
 
 class BugTrials:
@@ -23,9 +23,9 @@ class BugTrials:
     def __init__(self, replay: Replay, is_bug: Callable[[BaseException | None], bool]) -> None:
         self._replay, self._journal, self._is_bug = replay, replay.journal, is_bug
         self._task_bugs = TaskBugs(replay, is_bug)
-        self._notes: dict[tuple[str, int], tuple[Note[bool], BaseException]] = {}
+        self._notes: dict[tuple[str, int], tuple[NoteKey[bool], BaseException]] = {}
         """By the id of each exception in a ``finally`` block, the note that it is caught."""
-        self._on_trial: tuple[Note[bool], BaseException | None] = CAUGHT, None
+        self._on_trial: tuple[NoteKey[bool], BaseException | None] = CAUGHT, None
         """That note for the exception on trial, and the exception if it is another task's."""
 
     def let_bug_pass(self, around: Surroundings) -> None:
@@ -42,7 +42,7 @@ class BugTrials:
             raise error
         stem = CAUGHT if in_main else CAUGHT_FROM_TASK
         if (key := (stem, id(bug))) not in self._notes:
-            self._notes[key] = Note(self._journal.numbered(stem)), bug
+            self._notes[key] = NoteKey(self._journal.numbered(stem)), bug
         if not self._journal.get(note := self._notes[key][0]):
             self._on_trial = note, None if in_main else bug
             replay.note_halt(Halt.ON_TRIAL)

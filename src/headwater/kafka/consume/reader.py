@@ -311,7 +311,7 @@ class TopicReader:
     def range(self, partition: int) -> tuple[int, int]:
         """See :meth:`Reader.range`."""
         if lockstep := current_lockstep():
-            asks = TopicReader.told_firsts, TopicReader.told_ends
+            asks = TopicReader.told_firsts, TopicReader.reported_ends
             first, end = lockstep.run(
                 [partial(lockstep.share, a, self, partition, 0) for a in asks]
             )
@@ -325,7 +325,7 @@ class TopicReader:
     def end(self, partition: int) -> int:
         """See :meth:`Reader.end`."""
         if lockstep := current_lockstep():
-            end = lockstep.share(TopicReader.told_ends, self, partition, 0)
+            end = lockstep.share(TopicReader.reported_ends, self, partition, 0)
         else:
             end = self._if_queued(TopicReader._read_ends, partition)
         if end is not None:
@@ -434,8 +434,8 @@ class TopicReader:
         """See :meth:`Scanner.told_firsts`."""
         return self._ask(TopicReader._read_firsts, dict.fromkeys(partitions))
 
-    def told_ends(self, partitions: Collection[int]) -> dict[int, int]:
-        """See :meth:`Scanner.told_ends`."""
+    def reported_ends(self, partitions: Collection[int]) -> dict[int, int]:
+        """See :meth:`Scanner.reported_ends`."""
         return self._ask(TopicReader._read_ends, dict.fromkeys(partitions))
 
     def _whole_spans(self, spans: _Spans) -> dict[int, list[Message]]:
@@ -456,13 +456,13 @@ class TopicReader:
         return reader.told_firsts(self.name, partitions)
 
     def _read_ends(self, reader: Reader, partitions: Collection[int]) -> dict[int, int]:
-        return reader.told_ends(self.name, partitions)
+        return reader.reported_ends(self.name, partitions)
 
     def _read_ranges(self, reader: Reader, asked: Collection[int]) -> dict[int, tuple[int, int]]:
         if len(asked) == 1:  # in one round trip
             return {p: reader.range(self.name, p) for p in asked}
         firsts = reader.told_firsts(self.name, asked)
-        ends = firsts and reader.told_ends(self.name, firsts)
+        ends = firsts and reader.reported_ends(self.name, firsts)
         return {p: (min(firsts[p], end), end) for p, end in ends.items()}
 
     def _read_short_spans(self, reader: Reader, spans: _Spans) -> dict[int, list[Message]]:

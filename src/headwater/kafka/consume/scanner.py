@@ -431,7 +431,7 @@ class Scanner:
         self._on_ends(topic, {partition: end})
         return end
 
-    def told_ends(self, topic: str, partitions: Collection[int]) -> dict[int, int]:
+    def reported_ends(self, topic: str, partitions: Collection[int]) -> dict[int, int]:
         """:meth:`end` of several partitions, by one request to each leader. It asks once, and
         leaves out those without an answer.
         """
@@ -440,7 +440,7 @@ class Scanner:
         return ends
 
     def told_firsts(self, topic: str, partitions: Collection[int]) -> dict[int, int]:
-        """:meth:`told_ends` for the earliest offsets."""
+        """:meth:`reported_ends` for the earliest offsets."""
         return self._told(topic, partitions, OFFSET_BEGINNING)
 
     def spans(
@@ -450,7 +450,7 @@ class Scanner:
         Partitions without an answer are asked singly, which searches for their leaders. In a topic
         that ``is_pruned``, a time is found by :meth:`first_kept_after`.
         """
-        told = self.told_ends(topic, partitions)
+        told = self.reported_ends(topic, partitions)
         ends = {p: told[p] if p in told else self.end(topic, p) for p in partitions}
         if start == "end":
             return {p: (end, end) for p, end in ends.items()}

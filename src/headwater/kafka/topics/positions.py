@@ -122,11 +122,11 @@ class ReaderSurvey(NamedTuple):
 
     def ends(self, name: str, partitions: Collection[int]) -> dict[int, int]:
         """The last stable offsets."""
-        return self.committed.topic(name).told_ends(partitions) if partitions else {}
+        return self.committed.topic(name).reported_ends(partitions) if partitions else {}
 
     def upper_ends(self, name: str, partitions: Collection[int]) -> dict[int, int]:
         """The end offsets, which include the records of open transactions."""
-        return self.undecided.topic(name).told_ends(partitions) if partitions else {}
+        return self.undecided.topic(name).reported_ends(partitions) if partitions else {}
 
 
 _Survey = OffsetSurvey | ReaderSurvey

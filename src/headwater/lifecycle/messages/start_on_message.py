@@ -58,9 +58,9 @@ from headwater.producer.publish.group_commit import TryAgain, repeat
 from headwater.producer.publish.staged_calls import reading_recent_agent
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.lifetime import own, releasing
-from headwater.producer.steps.cycle import complete_step, is_asked_again, reopen_if_asked
+from headwater.producer.steps.cycle import complete_step, reopen_if_asked, reopening_message_id
 from headwater.recovery import Recovered, Recovery
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 from headwater.recovery.followers.followed_agent import FollowedAgent
 from headwater.state.model import Document
 from headwater.state.runtime.belongings import has_relatives
@@ -192,7 +192,7 @@ class Deliveries:
         return [each + InboxCursor.of(runtime_of(found.agent.document)).shift for each in attempts]
 
     def _kind_of(self, found: Recovered) -> str:
-        life = noted_life(self._context().recovery, found.agent_id)
+        life = read_life(self._context().recovery, found.agent_id)
         return with_runtime(life, runtime_of(found.agent.document)).kind
 
     def _redeliverable(self, found: Recovered, failed: Iterable[Message]) -> dict[int, int]:
@@ -200,7 +200,7 @@ class Deliveries:
         is set aside, or if it was redelivered and the agent has finished without taking it.
         """
         agent_id, document = found.agent_id, found.agent.document
-        has_ended = outcome_of(document) is not None and not is_asked_again(
+        has_ended = outcome_of(document) is not None and not reopening_message_id(
             self._context(), agent_id, document, found.next_offset
         )
         cursor = InboxCursor.of(runtime := runtime_of(document))
@@ -282,7 +282,7 @@ class Deliveries:
         context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, session.epoch)
 
     def _has_finished_by_status(self, agent_id: str) -> bool:
-        life = noted_life(self._context().recovery, agent_id)
+        life = read_life(self._context().recovery, agent_id)
         return life.is_finished and not life.outcome
 
     def _start_and_store(
@@ -361,7 +361,9 @@ class Deliveries:
         context = self._context()
         release_s = round_trips_of(context.config).patience_s(_RELEASE_S, _RELEASE_TRIPS)
         deadline_s = time.monotonic() + release_s
-        while is_asked_again(context, watch.agent_id, watch.agent.document, watch.next_offset):
+        while reopening_message_id(
+            context, watch.agent_id, watch.agent.document, watch.next_offset
+        ):
             is_late = time.monotonic() >= deadline_s
             if watch.head.owned and not is_late:
                 watch.await_record(deadline_s)

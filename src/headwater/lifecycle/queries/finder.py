@@ -68,7 +68,7 @@ from headwater.recovery.bulk import (
     lives_in_tail,
     look_many,
     next_life,
-    noted_agent,
+    read_head_and_life,
 )
 from headwater.recovery.pages import IndexLists, PagesOutdated
 from headwater.state.ids import is_built_in
@@ -151,7 +151,9 @@ class AgentFinder:
         place = recovery.partition_of(agent_id), [agent_id.encode()], since, until
         tail = recovery.recent_tail(*place) if life.kind else None
         if tail is None or not all(map(self._is_change, tail[0])):
-            _, life = glanced_life(recovery, agent_id, until) or noted_agent(recovery, agent_id)
+            _, life = glanced_life(recovery, agent_id, until) or read_head_and_life(
+                recovery, agent_id
+            )
         if len(self._labelled) >= _MOST_LABELLED:
             self._labelled.clear()
         self._labelled[agent_id] = life, until
@@ -357,12 +359,12 @@ def directory_of(recovery: Recovery) -> AgentDirectory:
 
 def resting(recovery: Recovery, agent_id: str) -> Route | None:
     """In place of the route of an agent that has finished or sleeps; None for any other."""
-    return resting_route(*noted_agent(recovery, agent_id))
+    return resting_route(*read_head_and_life(recovery, agent_id))
 
 
 def route_by_log(recovery: Recovery, agent_id: str) -> Route | None:
     """:func:`resting`, or the route without a node that the compactor is about to write."""
-    return route_of_life(*noted_agent(recovery, agent_id))
+    return route_of_life(*read_head_and_life(recovery, agent_id))
 
 
 def route_of_life(head: Head, life: LifeEntry) -> Route | None:
@@ -373,7 +375,7 @@ def route_of_life(head: Head, life: LifeEntry) -> Route | None:
 
 
 def glanced_life(recovery: Recovery, agent_id: str, until: int) -> tuple[Head, LifeEntry] | None:
-    """:func:`noted_agent` by :meth:`Recovery.recent_events`; None if those do not tell."""
+    """:func:`read_head_and_life` by :meth:`Recovery.recent_events`; None if those do not tell."""
     if (recent := recovery.recent_events(agent_id, until, lives=True)) is None:
         return None
     found = genesis(agent_id) if recent.entry is None else recent.entry.head, recent.life

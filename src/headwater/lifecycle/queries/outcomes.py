@@ -13,9 +13,9 @@ from headwater.lifecycle.queries.finder import glanced_life, route_of_life
 from headwater.lifecycle.queries.route_lookup import stands_in
 from headwater.log.fold import Head
 from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, situation_in
-from headwater.producer.steps.cycle import is_asked_again
+from headwater.producer.steps.cycle import reopening_message_id
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_agent
+from headwater.recovery.bulk import read_head_and_life
 from headwater.state.model import Document
 from headwater.state.runtime.lifecycle import outcome_of
 from headwater.state.tagged import to_tagged
@@ -68,7 +68,7 @@ def stored_outcome(
     """The outcome in a state, unless a message below the offset ``until`` reopens the agent."""
     if (stored := outcome_of(document)) is None:
         return None
-    if until is not None and is_asked_again(lifecycle.context, agent_id, document, until):
+    if until is not None and reopening_message_id(lifecycle.context, agent_id, document, until):
         return None
     status, types = STATUSES[situation_in(document)].value, lifecycle.recovery.types
     return WatchOutcome(status=status, error=stored.error, _stored=stored.value, _types=types)
@@ -82,7 +82,7 @@ def read_status(
     """
     recovery = lifecycle.recovery
     glanced = None if until is None else glanced_life(recovery, agent_id, until)
-    head, life = glanced or noted_agent(recovery, agent_id)
+    head, life = glanced or read_head_and_life(recovery, agent_id)
     if not life.kind:  # a release of format 3 has noted no start, or there was none
         recent = lifecycle.directory.recent_route(agent_id)
         is_known = recent.holds_for(head) or stands_in(recovery, agent_id, life)

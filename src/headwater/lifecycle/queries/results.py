@@ -52,7 +52,7 @@ from headwater.log.records import StateChange
 from headwater.producer.publish.staged_calls import asking_end, reading_recent_agent
 from headwater.producer.steps.waits import AgentWait, AwaitedAgent
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_agent
+from headwater.recovery.bulk import read_head_and_life
 from headwater.recovery.followers.followed_agent import FollowedAgent
 from headwater.state.model import Document, new_document
 from headwater.state.runtime.lifecycle import (
@@ -435,7 +435,7 @@ def describe_wait(wait: StoredWait) -> str:
 
 def trouble_of(life: Lifecycle, agent_id: str) -> str:
     """Says why an agent is failing or paused; empty for any other."""
-    head, entry = noted_agent(life.recovery, agent_id)
+    head, entry = read_head_and_life(life.recovery, agent_id)
     route = route_of_life(head, entry)
     situation, report = life.statuses.describe(head, entry, route)
     if situation is Situation.FAILING and report is not None:

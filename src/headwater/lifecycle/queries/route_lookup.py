@@ -12,7 +12,7 @@ from headwater.fleet.routes.table import NO_LABELS
 from headwater.log.fold import Head
 from headwater.log.lifecycle.entry import LifeEntry
 from headwater.recovery import Recovery
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import read_life
 
 
 def stands_in(recovery: Recovery, agent_id: str, life: LifeEntry) -> bool:
@@ -31,7 +31,7 @@ def may_have_resumed(head: Head, life: LifeEntry) -> bool:
 
 def labels_of(recovery: Recovery, directory: AgentDirectory, agent_id: str) -> dict[str, str]:
     """An agent's labels."""
-    recorded, life = directory.recent_labels(agent_id), noted_life(recovery, agent_id)
+    recorded, life = directory.recent_labels(agent_id), read_life(recovery, agent_id)
     if recorded is None:
         recorded = NO_LABELS if stands_in(recovery, agent_id, life) else directory.labels(agent_id)
     return recorded.current(life)

@@ -51,7 +51,7 @@ from headwater.log.messages.limits import (
 from headwater.log.snapshots.encoding import IndexEntry
 from headwater.producer.ownership.lease import heartbeat_partition
 from headwater.recovery import Failed, Recovered, Recovery
-from headwater.recovery.bulk import agent_lives, look_many, noted_agent
+from headwater.recovery.bulk import agent_lives, look_many, read_head_and_life
 
 T = TypeVar("T")
 
@@ -126,7 +126,7 @@ class StatusReader:
         has_finished = route is not None and route.status is RouteStatus.DONE
         if life.outcome or not (has_finished and (life.has_start or life.reopened)):
             return found.head, life
-        head, noted = noted_agent(self._recovery, found.agent_id)
+        head, noted = read_head_and_life(self._recovery, found.agent_id)
         return (head, noted) if noted.has_status or not head.exists else (found.head, life)
 
     def _route_and_agent(
@@ -137,7 +137,7 @@ class StatusReader:
         """
         recovery, route, name = self._recovery, recent.route, found.agent_id
         if not (holds := recent.holds_for(found.head)) or _may_rest(found.head, route):
-            head, life = noted_agent(recovery, name)
+            head, life = read_head_and_life(recovery, name)
             is_in_order = head == found.head
             if not holds and stands_in(recovery, name, life) and not _needs_route(head, life):
                 route = route_of_life(head, life)

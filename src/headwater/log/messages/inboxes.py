@@ -383,7 +383,7 @@ def resent(letters: Sequence[Letter], receipt: InboxReceipt) -> list[Letter]:
     return again
 
 
-def may_be_successors(inbox: FoldedAgent) -> bool:
+def may_be_reused(inbox: FoldedAgent) -> bool:
     """Whether an inbox may belong to a later life of its id than the first."""
     return inbox.head.deleted or _REUSED in inbox.document["metadata"]
 

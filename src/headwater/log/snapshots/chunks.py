@@ -98,7 +98,7 @@ def _no_chunks(offsets: Sequence[int]) -> Mapping[int, bytes]:
 def decode_snapshot(value: bytes, fetch: Fetch = _no_chunks) -> Snapshot:
     """Decode a snapshots record, and fetch its chunks if it has any. Does not verify the checksum.
 
-    Raises one of :data:`~.integrity.PROOF_ERRORS` if bytes are missing or corrupt.
+    Raises one of :data:`~.integrity.VERIFICATION_ERRORS` if bytes are missing or corrupt.
     """
     # `fields` are the fields of a `Snapshot` up to its checksum. The others describe the storage.
     *fields, codec_name, original_size, compressed_size, chunks, previous, payload = (

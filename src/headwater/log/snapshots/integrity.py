@@ -20,7 +20,7 @@ from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
 from headwater.log.snapshots.full_and_incremental import CHECKSUM_MATCHES, INCREMENTAL
 from headwater.state.values.codec import decode, split_array
 
-PROOF_ERRORS: tuple[type[HeadwaterError], ...] = (InvalidState, UndecodableRecord)
+VERIFICATION_ERRORS: tuple[type[HeadwaterError], ...] = (InvalidState, UndecodableRecord)
 """The errors that a missing or damaged snapshot causes."""
 
 _MAX_SKEW_MS = 10 * 60_000
@@ -160,7 +160,7 @@ def _head_at(snapshot: Snapshot) -> Head:
 def fold_chain(chain: Iterable[Snapshot]) -> Iterator[tuple[FoldedAgent, Snapshot]]:
     """The agent at each snapshot of a chain, and that snapshot. The agent is changed in place.
 
-    Raises one of ``PROOF_ERRORS`` at the first snapshot that is not valid.
+    Raises one of ``VERIFICATION_ERRORS`` at the first snapshot that is not valid.
     """
     agent: FoldedAgent | None = None
     for snapshot in chain:
@@ -175,7 +175,7 @@ def fold_to_version(chain: Sequence[Snapshot], version: int) -> tuple[FoldedAgen
     """The agent at ``version``, which must be one of the versions of a chain's last snapshot.
 
     Also returns the last snapshot that was applied completely. See :func:`extend_partly` for the
-    agent's head. Raises one of ``PROOF_ERRORS``.
+    agent's head. Raises one of ``VERIFICATION_ERRORS``.
     """
     is_inside = version < chain[-1].to_version
     *_, (agent, last) = fold_chain(chain[:-1] if is_inside else chain)
@@ -190,10 +190,10 @@ def _begin_chain(snapshot: Snapshot) -> FoldedAgent:
     return start_agent(snapshot)
 
 
-def prove_chain(chain: Iterable[Snapshot], entry: IndexEntry) -> FoldedAgent:
+def verify_chain(chain: Iterable[Snapshot], entry: IndexEntry) -> FoldedAgent:
     """The agent at the indexed head, from the snapshots that the entry lists.
 
-    Raises one of ``PROOF_ERRORS`` if the snapshots are invalid, or do not lead to that head.
+    Raises one of ``VERIFICATION_ERRORS`` if the snapshots are invalid, or do not lead to that head.
     """
     first, *increments = chain
     agent = _begin_chain(first)
@@ -209,12 +209,12 @@ def prove_chain(chain: Iterable[Snapshot], entry: IndexEntry) -> FoldedAgent:
     return agent
 
 
-def prove_records(records: Sequence[bytes], entry: IndexEntry) -> tuple[FoldedAgent, int] | None:
-    """Like :func:`prove_chain`, but for undecoded records, in two thirds of the time. Also returns
+def verify_records(records: Sequence[bytes], entry: IndexEntry) -> tuple[FoldedAgent, int] | None:
+    """Like :func:`verify_chain`, but for undecoded records, in two thirds of the time. Also returns
     the ``created_at`` of the last record.
 
     If the records have another form or fail a check, this returns None, or raises one of
-    ``PROOF_ERRORS``, LookupError or ValueError. Call ``prove_chain`` then, to learn the reason.
+    ``VERIFICATION_ERRORS``, LookupError or ValueError. Call ``verify_chain`` then, to learn the reason.
     """
     agent = None
     chain_hash = b""

@@ -55,7 +55,7 @@ class SnapshotReader:
     def read(self, agent_id: str, pointer: Pointer) -> Snapshot:
         """The snapshot at ``pointer``. Does not verify its checksum.
 
-        Raises one of ``PROOF_ERRORS``; the check is :data:`MISSING` if there is no record.
+        Raises one of ``VERIFICATION_ERRORS``; the check is :data:`MISSING` if there is no record.
         """
         offset = pointer.offset
         snapshot = self._cached(offset)
@@ -72,7 +72,7 @@ class SnapshotReader:
         return snapshot
 
     def read_chain(self, entry: IndexEntry) -> list[Snapshot]:
-        """The snapshots that an index entry lists. Raises one of ``PROOF_ERRORS``."""
+        """The snapshots that an index entry lists. Raises one of ``VERIFICATION_ERRORS``."""
         return [self.read(entry.head.agent_id, pointer) for pointer in entry.snapshots]
 
     def read_ahead(self, pointers: Iterable[Pointer]) -> None:

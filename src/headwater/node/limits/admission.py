@@ -57,7 +57,7 @@ class TokenBucket:
         return taken
 
 
-class Admission:
+class WorkAdmission:
     """Decides how much work a node begins. The watchdog calls :meth:`tick`; any thread may call the
     other methods. ``backlog_s`` returns for how long begun work has waited for a thread.
     """

@@ -35,7 +35,7 @@ _COMMAND_S = 10.0
 _READ_AT_ONCE = 5000
 
 
-class Places:
+class QueuePlaces:
     """The `KindQueue` of each limited kind. Thread-safe."""
 
     def __init__(

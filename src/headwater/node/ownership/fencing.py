@@ -47,7 +47,7 @@ from headwater.log.snapshots.exports import encode_export
 from headwater.node.background import TaskPool
 from headwater.node.host import AgentHost
 from headwater.node.steps.agent_slot import AgentSlot
-from headwater.producer.ownership.lease import Lease, Term
+from headwater.producer.ownership.lease import Lease, LeaseTerm
 from headwater.producer.sessions.session import Session
 from headwater.producer.steps.session_control import SessionControl
 from headwater.recovery import Recovery
@@ -83,7 +83,7 @@ class LeaseGuard:
         self._store = store
         self._keyring = keyring_of(lease.config)
         self._on_resumed = on_resumed
-        self._term: Term | None = None  # no lease yet
+        self._term: LeaseTerm | None = None  # no lease yet
         self._to_claim: list[AgentSlot] = []
         """Agents that are held until their step has ended, after a jump of the wall clock."""
         self._held = -1, 0.0

@@ -18,7 +18,7 @@ from headwater.kafka.errors import UnprovenDelivery
 from headwater.kafka.health.quotas import quota_clause
 from headwater.kafka.produce.delivery import DeliveryReport
 from headwater.kafka.topics.guard import SeenEnds
-from headwater.log.records import READERS, RecordKind
+from headwater.log.records import READERS, RecordType
 from headwater.producer.publish.markers import outside_record
 from headwater.producer.sessions.context import Context
 
@@ -136,7 +136,7 @@ class Barriers:
         return [barrier for barrier in self._sent.get(partition, ()) if barrier.offset >= 0]
 
     def _send(self, partition: int) -> Barrier:
-        value = outside_record(self._context.lease, READERS, RecordKind.BARRIER)
+        value = outside_record(self._context.lease, READERS, RecordType.BARRIER)
         barrier = Barrier(suspended_clock())
         # It is noted before it is sent. So if a caller did not see it when its call began, the
         # barrier was sent after that, and can serve the call.

@@ -47,7 +47,7 @@ from headwater.log.messages.inboxes import (
     inbox_id,
     kept_by_deletion,
     least_inbox_version,
-    may_be_successors,
+    may_be_reused,
     messages_of,
     predates,
     seal_of,
@@ -73,7 +73,7 @@ from headwater.producer.publish.staged_calls import (
 )
 from headwater.producer.sessions.context import Context
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_agent
+from headwater.recovery.bulk import read_head_and_life
 from headwater.recovery.followers.followed_life import FollowedLife, KnownLife
 from headwater.recovery.history.checkpoints import head_of
 from headwater.state.model import Document
@@ -225,10 +225,10 @@ def call_off_expiry(context: Context, seal: ExpirySeal) -> bool:
     """
 
     def attempt() -> bool:
-        head, life = noted_agent(context.recovery, seal.root)
+        head, life = read_head_and_life(context.recovery, seal.root)
         if not seal.is_decided(head, life):
             context.directory.write(seal.root, {}, LifeNote(at=wall_ms(), spared_epoch=seal.epoch))
-            head, life = noted_agent(context.recovery, seal.root)
+            head, life = read_head_and_life(context.recovery, seal.root)
         if not seal.is_decided(head, life):  # an isolated broker has an older log
             raise TryAgain(Unavailable(f"agent {seal.root!r} may be expiring; try again"))
         return not seal.is_final(head, life)
@@ -438,7 +438,7 @@ class InboxWriter(GroupCommit[_Parcel]):
             self._needs_agent
             or inbox.head.version < self._least_version
             or seal_of(inbox.agent.document) is not None
-            or may_be_successors(inbox.agent)
+            or may_be_reused(inbox.agent)
         )
 
     def _choose(self, waiting: list[_Outgoing]) -> Sequence[_Outgoing]:
@@ -727,7 +727,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         a write that is based on an outdated answer is not admitted.
         """
         inbox = self._inbox.agent
-        if not may_be_successors(inbox):
+        if not may_be_reused(inbox):
             return 0
         step = inbox.document["step"] if inbox.head.exists else -1
         is_cached = step >= 0 and step == self._life_start.inbox_step

@@ -522,7 +522,7 @@ class Inboxes:
         if len(inboxes) < BULK_FROM:
             return
         by_id = {inbox.copy.inbox_id: inbox for inbox in inboxes}
-        for result in look_many(self.context.recovery, by_id, glancing=True):
+        for result in look_many(self.context.recovery, by_id, may_be_stale=True):
             if isinstance(result, Recovered):
                 inbox = by_id[result.agent_id]
                 inbox.adopt(result)

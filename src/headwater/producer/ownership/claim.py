@@ -201,10 +201,12 @@ class Claimer:
         tracker: HeartbeatTracker | None = None,
         objection: Callable[[Head], str] | None = None,
         *,
-        is_of_act: bool = True,
+        outlasts_step: bool = True,
     ) -> Takeover:
         """A new :class:`Takeover` for this process."""
-        return Takeover(self._recovery, self._lease, self, tracker, objection, is_of_act=is_of_act)
+        return Takeover(
+            self._recovery, self._lease, self, tracker, objection, outlasts_step=outlasts_step
+        )
 
     def ask_for_release(self, agent_id: str, node_id: str, epoch: int) -> None:
         """See :func:`ask_for_release`."""
@@ -283,7 +285,7 @@ def release_command(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Taken:
+class ClaimOutcome:
     """The outcome for one agent: an admitted claim, or an error."""
 
     who: Claimant
@@ -387,7 +389,7 @@ class Takeover:
 
     ``tracker`` is a tracker that the caller feeds. Without one, the connection's is used.
     ``objection`` returns a reason not to claim an agent, or an empty string. No other claim can
-    come between its answer and this takeover's claim. ``is_of_act`` is as in `AgentWait`.
+    come between its answer and this takeover's claim. ``outlasts_step`` is as in `AgentWait`.
     """
 
     def __init__(
@@ -398,14 +400,14 @@ class Takeover:
         tracker: HeartbeatTracker | None = None,
         objection: Callable[[Head], str] | None = None,
         *,
-        is_of_act: bool = True,
+        outlasts_step: bool = True,
     ) -> None:
-        self._is_of_act = is_of_act
+        self._is_of_act = outlasts_step
         self._objection = objection
         self._recovery = recovery
         self._lease = lease
         self._claimer = claimer
-        self._tracker = tracker or claimer.owners.fed
+        self._tracker = tracker or claimer.owners.node_tracker
         """None until heartbeats are needed; see :meth:`_heartbeats`."""
         self._period: WatchPeriod | None = None
         """Set only if the tracker is from the connection's watch, which must be left at the end."""
@@ -430,7 +432,7 @@ class Takeover:
         *,
         ours: bool = False,
         owner: bytes = b"",
-    ) -> Generator[Taken]:
+    ) -> Generator[ClaimOutcome]:
         """Claim each agent in ``names`` as soon as it is free, and yield its outcome.
 
         ``whose`` returns the claimant for an agent. ``replicas`` are agents that were read before.
@@ -457,12 +459,12 @@ class Takeover:
                         wanted[result.agent_id] = _WantedAgent(whose(result), result)
                     else:
                         who = Claimant(agent_id=result.agent_id, session_id="", request_id=None)
-                        yield Taken(who=who, error=result.error)
+                        yield ClaimOutcome(who=who, error=result.error)
                 in_memory = []
                 yield from self._claim_free(wanted, owner, ours=ours)
             reason = "it was not released before the timeout" if timeout_s else _NOT_EXPIRED
             for agent in wanted.values():
-                yield Taken(who=agent.who, error=owned_by(agent.head, reason))
+                yield ClaimOutcome(who=agent.who, error=owned_by(agent.head, reason))
         finally:
             for read in self._reads:
                 read.cancel()
@@ -496,11 +498,11 @@ class Takeover:
 
     def _claim_free(
         self, wanted: dict[str, _WantedAgent], owner: bytes, *, ours: bool
-    ) -> Iterator[Taken]:
+    ) -> Iterator[ClaimOutcome]:
         """One round: claim the agents that are free. Agents with an outcome leave ``wanted``."""
         yield from self._drop_refused(wanted, owner, ours=ours)
         # This only names the wait for a deadline. An abandoned step's wait ends in `_rounds`.
-        with AgentWait(_describe_claim(wanted), is_of_act=True).lasting():
+        with AgentWait(_describe_claim(wanted), outlasts_step=True).lasting():
             heads = [agent.head for agent in wanted.values()]
             free = [wanted[head.agent_id] for head in self._free(heads)]
         if free:
@@ -513,13 +515,13 @@ class Takeover:
 
     def _drop_refused(
         self, wanted: dict[str, _WantedAgent], owner: bytes, *, ours: bool
-    ) -> Iterator[Taken]:
+    ) -> Iterator[ClaimOutcome]:
         """Remove the agents that must not be claimed from ``wanted``, and yield their errors."""
         for agent in tuple(wanted.values()):
             error = self._refusal(agent.head, owner, ours=ours)
             if error is not None:
                 del wanted[agent.who.agent_id]
-                yield Taken(who=agent.who, error=error)
+                yield ClaimOutcome(who=agent.who, error=error)
 
     def _rounds(self, wanted: Mapping[str, _WantedAgent], timeout: _ClaimTimeout) -> Iterator[None]:
         """Yield whenever agents may have become free, until none is left or the time is up. The
@@ -542,7 +544,7 @@ class Takeover:
             # and a read would delay the claims that follow it.
             log_read_s = max(log_read_s, self._probes.written_s) if wanted else now_s
             log_interval_s = min(_READ_LOG_S, _READ_LOG_FOR_EACH_S * len(wanted))
-            with AgentWait(_describe_claim(wanted), is_of_act=self._is_of_act).blocking():
+            with AgentWait(_describe_claim(wanted), outlasts_step=self._is_of_act).blocking():
                 if wanted and now_s >= log_read_s + log_interval_s:
                     self._read_releases(wanted.values())
                     log_read_s = time.monotonic()
@@ -608,7 +610,7 @@ class Takeover:
             nonces[agent.who.agent_id] = nonce
         return nonces
 
-    def _claim(self, free: list[_WantedAgent]) -> Iterator[Taken]:
+    def _claim(self, free: list[_WantedAgent]) -> Iterator[ClaimOutcome]:
         """Send the claims together, and read them back. Yields no outcome for an agent that another
         process has claimed first, so that agent stays wanted.
         """
@@ -635,7 +637,7 @@ class Takeover:
             for name, outcome in zip(values, self._send(free, values), strict=True):
                 if isinstance(outcome, HeadwaterError):
                     claims.give_up(name, (nonces[name],), late=True)  # it may reach the log anyway
-                    yield Taken(who=undecided.pop(name).who, error=outcome)
+                    yield ClaimOutcome(who=undecided.pop(name).who, error=outcome)
                 else:
                     offsets[name] = outcome
             written = list(undecided.values())
@@ -650,9 +652,9 @@ class Takeover:
                 del undecided[name]
                 if error is not None:
                     claims.give_up(name, (claim.nonce,), late=True)
-                    yield Taken(who=agent.who, error=error)
+                    yield ClaimOutcome(who=agent.who, error=error)
                 elif claim.admitted:
-                    yield Taken(who=agent.who, claim=claim)
+                    yield ClaimOutcome(who=agent.who, claim=claim)
                 else:
                     claims.discard(claim.nonce)
         finally:

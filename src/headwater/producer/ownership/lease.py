@@ -72,7 +72,7 @@ _LAST_HEARTBEAT_S = 1.0
 """How long the end of a process may wait for the acknowledgement of its last heartbeat."""
 
 
-class Term(NamedTuple):
+class LeaseTerm(NamedTuple):
     """The present extent of the lease. It is replaced as a whole, so readers need no lock."""
 
     generation: int
@@ -92,7 +92,7 @@ class LeaseClock:
         self._lease_s = lease_s
         self._clock = clock
         self._lock = threading.Lock()
-        self.term = Term(0, float("-inf"))
+        self.term = LeaseTerm(0, float("-inf"))
 
     def now(self) -> float:
         """Seconds, on the lease's clock."""
@@ -117,7 +117,7 @@ class LeaseClock:
             elif now_wall_s >= term.until_wall_s:  # only the wall clock has ended the lease
                 generation += 1
                 jumps += 1
-            self.term = Term(generation, until_s, until_wall_s, jumps)
+            self.term = LeaseTerm(generation, until_s, until_wall_s, jumps)
 
     def end(self) -> None:
         """Let the lease expire now."""

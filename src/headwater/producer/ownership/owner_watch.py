@@ -58,7 +58,7 @@ class OwnerWatch:
     """Reads heartbeats on a thread while claims need them. Thread-safe."""
 
     def __init__(self, recovery: Recovery, lease: Lease) -> None:
-        self.fed: HeartbeatTracker | None = None
+        self.node_tracker: HeartbeatTracker | None = None
         """A tracker that a node feeds anyway. If it is set, claims use it instead of this watch."""
         self._recovery = recovery
         self._lease = lease

@@ -38,7 +38,7 @@ from headwater.log.checkpoint_markers import (
     encode_note,
     pack_metadata,
 )
-from headwater.log.records import RecordKind, encode_outside
+from headwater.log.records import RecordType, encode_outside
 from headwater.producer.ownership.lease import Lease
 from headwater.producer.sessions.context import Context
 from headwater.recovery.history.checkpoints import own_policy_of
@@ -200,19 +200,19 @@ def _try_to_queue(context: Context, sent: Sent, *, block: bool = False) -> bool:
 def _record_of(lease: Lease, sent: Sent) -> bytes:
     note = sent.note
     if isinstance(note, bytes):
-        return outside_record(lease, sent.agent_id, RecordKind.PART, note)
+        return outside_record(lease, sent.agent_id, RecordType.PART, note)
     if isinstance(note, PolicyChange):
         patch = encode_note(PolicyNote(policy=note.policy))
         return outside_record(
-            lease, sent.agent_id, RecordKind.BARRIER, patch, request_id=note.request_id
+            lease, sent.agent_id, RecordType.BARRIER, patch, request_id=note.request_id
         )
-    return outside_record(lease, sent.agent_id, RecordKind.BARRIER, encode_note(note))
+    return outside_record(lease, sent.agent_id, RecordType.BARRIER, encode_note(note))
 
 
 def outside_record(
     lease: Lease,
     agent_id: str,
-    record_type: RecordKind,
+    record_type: RecordType,
     patch: bytes = b"",
     prev: bytes | None = None,
     request_id: str | None = None,

@@ -22,7 +22,7 @@ from headwater.producer.publish.pending import Delivery, PendingRecord
 from headwater.producer.publish.publisher import Publisher
 from headwater.producer.sessions.context import Context
 from headwater.recovery import Failed, Recovered, Recovery
-from headwater.recovery.bulk import agent_heads, agent_lives, look_many, noted_agent
+from headwater.recovery.bulk import agent_heads, agent_lives, look_many, read_head_and_life
 from headwater.recovery.deletions import last_among
 from headwater.recovery.history.checkpoints import glanced_head
 
@@ -75,14 +75,14 @@ def _true_ends(context: Context, partitions: Sequence[int]) -> list[int]:
 
 
 def reading_life(recovery: Recovery, agent_id: str) -> Staged[tuple[Head, LifeEntry]]:
-    """Read an agent's head and the entry of its life, as :func:`noted_agent` does."""
+    """Read an agent's head and the entry of its life, as :func:`read_head_and_life` does."""
     if (yield from in_wave()):
         partition = recovery.partition_of(agent_id)
         head_and_life = yield from shared(_read_lives, recovery, partition, item=agent_id)
         if head_and_life is not None:
             return head_and_life
         yield from apart()
-    return noted_agent(recovery, agent_id)
+    return read_head_and_life(recovery, agent_id)
 
 
 def _read_lives(

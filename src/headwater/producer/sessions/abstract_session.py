@@ -60,7 +60,7 @@ from headwater.state.runtime.replies import SHIFT
 from headwater.state.runtime.spawns import Spawn, cross_off, spawns_of, unchanged
 from headwater.state.values.codec import pack
 from headwater.state.values.conversion import Types
-from headwater.state.values.unknown_fields import OUTDATED, Origins
+from headwater.state.values.unknown_fields import OUTDATED_CLASSES, Origins
 from headwater.state.version import STATE_VERSION
 
 log = logging.getLogger("headwater.session")
@@ -215,7 +215,7 @@ class AbstractSession(WorkingCopy, ABC):
         new_version = document["metadata"].get(STATE_VERSION, 1)
         old_version = self._document["metadata"].get(STATE_VERSION, 1)
         is_migration = new_version != old_version
-        if not OUTDATED or is_migration:  # without an outdated class, no field is unknown
+        if not OUTDATED_CLASSES or is_migration:  # without an outdated class, no field is unknown
             return
         origins: Origins = {}
         with suppress(UnsupportedValue):  # a subclass of the state may convert its own values

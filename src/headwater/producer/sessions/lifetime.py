@@ -35,7 +35,7 @@ def own(
     seen: int | None = None,
     found: Recovered | None = None,
     *,
-    is_of_act: bool = True,
+    outlasts_step: bool = True,
 ) -> Session:
     """Claim an agent once it is free, and return its session.
 
@@ -45,7 +45,7 @@ def own(
     A claim revives a deleted agent. If the agent was deleted after the version ``seen``, this
     raises :class:`AgentNotFound` instead, even if another agent has taken the id since. ``found``
     saves a read if the caller has just read the agent; the caller must not use it afterwards.
-    ``is_of_act`` is as in ``AgentWait``.
+    ``outlasts_step`` is as in ``AgentWait``.
     """
 
     def refuse_deleted(head: Head) -> str:
@@ -59,13 +59,13 @@ def own(
         is_owned_here = recovered.head.incarnation == context.lease.incarnation
         if policy == "refuse" and is_owned_here:
             raise owned_by(recovered.head, 'another session has it; claim="refuse"')
-        if policy == "wait" and not is_of_act:
+        if policy == "wait" and not outlasts_step:
             refuse_own_claim(context.config, agent_id)
         if policy == "steal":
             _ask_to_steal(context, recovered)
     wait_s = 0.0 if policy == "refuse" else timeout_s
     objection = None if seen is None else refuse_deleted
-    takeover = context.claimer.takeover(objection=objection, is_of_act=is_of_act)
+    takeover = context.claimer.takeover(objection=objection, outlasts_step=outlasts_step)
     try:
         known = {agent_id: recovered}
         with closing(takeover.run((agent_id,), lambda _: who, wait_s, known)) as outcomes:

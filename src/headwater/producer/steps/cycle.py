@@ -616,7 +616,7 @@ def complete_step(session: AbstractSession) -> None:
             set_runtime(state._recorder, REPORTED, True)
 
 
-def is_asked_again(context: Context, agent_id: str, document: Document, until: int) -> int:
+def reopening_message_id(context: Context, agent_id: str, document: Document, until: int) -> int:
     """The id of the message for which a finished agent is to be reopened; 0 if there is none below
     the offset ``until``.
     """
@@ -632,7 +632,7 @@ def reopen_if_asked(session: Session) -> bool:
     if outcome_of(session._document) is None:
         return False
     until = _last_offset(session)
-    message_id = is_asked_again(session._context, session.agent_id, session._document, until)
+    message_id = reopening_message_id(session._context, session.agent_id, session._document, until)
     if not message_id:
         return False
     crash_point("reopen.before_change")

@@ -73,20 +73,20 @@ class AgentWait(WakeUp):
     """A wait for ``what``, such as "a permit".
 
     If the caller's step is abandoned, the wait raises the error of that step's session. A wait that
-    ``is_of_act`` belongs to an act such as a cancellation or a deletion, and continues instead: a
+    ``outlasts_step`` belongs to an act such as a cancellation or a deletion, and continues instead: a
     step that cancels or deletes its own agent is abandoned halfway, and the act must still be
     completed.
     """
 
-    __slots__ = ("awaited", "is_of_act", "what")
+    __slots__ = ("awaited", "outlasts_step", "what")
 
     def __init__(
-        self, what: str, awaited: AwaitedAgent | None = None, *, is_of_act: bool = False
+        self, what: str, awaited: AwaitedAgent | None = None, *, outlasts_step: bool = False
     ) -> None:
         super().__init__()
         self.what = what
         self.awaited = awaited
-        self.is_of_act = is_of_act
+        self.outlasts_step = outlasts_step
 
     def wait(self, timeout_s: float = math.inf) -> bool:
         """See `WakeUp`."""
@@ -196,7 +196,7 @@ class StepWaits:
                 self.open.discard(wait)
 
     def _check(self, wait: AgentWait) -> None:
-        if self._error is not None and not wait.is_of_act:
+        if self._error is not None and not wait.outlasts_step:
             raise copy.copy(self._error)  # a copy, since many waits may raise it
 
     @contextmanager

@@ -58,7 +58,7 @@ from headwater.kafka.produce.writer import TransactionalWriter, take_over_id
 from headwater.kafka.topics.acls import CLIENT
 from headwater.log.chain import genesis_hash, record_digest
 from headwater.log.fold import Admission, Head, admit
-from headwater.log.records import IdLike, RecordKind, as_id, check_agent_id, parse
+from headwater.log.records import IdLike, RecordType, as_id, check_agent_id, parse
 from headwater.producer.consistency.barriers import Barriers
 from headwater.producer.ownership.claim import Claimant, owned_by, same_session
 from headwater.producer.publish.appender import AttemptEncoder
@@ -807,7 +807,7 @@ class Transaction:
     def _marker(self, name: str) -> tuple[PendingRecord, bytes]:
         """An event for a transaction that changes no agent, so that its outcome can be read."""
         value = outside_record(
-            self._context.lease, name, RecordKind.BARRIER, prev=genesis_hash(name)
+            self._context.lease, name, RecordType.BARRIER, prev=genesis_hash(name)
         )
         return InFlightRecords(self._context.lease, -1).add(record_digest(value), 0), value
 

@@ -9,7 +9,7 @@ from confluent_kafka import Message
 
 from headwater.log.fold import Head, genesis
 from headwater.log.lifecycle.entry import LifeEntry
-from headwater.recovery.bulk import next_life, noted_until
+from headwater.recovery.bulk import next_life, read_life_until
 from headwater.recovery.recover import Recovery
 
 
@@ -53,7 +53,7 @@ class FollowedLife:
 
     def read(self) -> KnownLife:
         """Read the life at the end of the log."""
-        self.known = known = KnownLife(*noted_until(self._recovery, self._agent_id))
+        self.known = known = KnownLife(*read_life_until(self._recovery, self._agent_id))
         return known
 
     def _advance(self, until: int) -> KnownLife | None:

@@ -17,7 +17,7 @@ from headwater.log.large_patches import joined
 from headwater.log.records import parse
 from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
 from headwater.log.snapshots.integrity import (
-    PROOF_ERRORS,
+    VERIFICATION_ERRORS,
     check_payload,
     extend_agent,
     extend_partly,
@@ -110,7 +110,7 @@ class Past:
         """The result of :meth:`search`; None before it."""
 
     def read(self, pointer: Pointer) -> Snapshot:
-        """One of the agent's snapshots. Raises one of ``PROOF_ERRORS``."""
+        """One of the agent's snapshots. Raises one of ``VERIFICATION_ERRORS``."""
         return self.reader.read(self.agent_id, pointer)
 
     def chains(self) -> Iterator[SnapshotChain]:
@@ -221,7 +221,7 @@ class Past:
             return
         try:
             extend_partly(point.agent, self.read(pointer), version)
-        except PROOF_ERRORS as error:
+        except VERIFICATION_ERRORS as error:
             self.warnings.append(str(error))
 
     def _is_connected(self, chain: SnapshotChain, following: Pointer | None) -> bool:
@@ -240,7 +240,7 @@ class Past:
                     problem = "does not start where the one before it ends"
                     raise InvalidState(f"snapshot {snapshot.snapshot_id!r} {problem}", "chain")
                 reached = snapshot.to_hash
-        except PROOF_ERRORS as error:
+        except VERIFICATION_ERRORS as error:
             self.warnings.append(f"after version {chain.first}: {error}")
             return getattr(error, "check", "") != "chain"
         if chain.hash is None or reached == chain.hash:
@@ -267,7 +267,7 @@ class Past:
             try:
                 if not accept(self.read(chain.pointers[0])):
                     continue
-            except PROOF_ERRORS:
+            except VERIFICATION_ERRORS:
                 return None  # `walk_back` has warned, unless it was deleted
             return self._fold_chain(chain, chains, accept)
         return None
@@ -287,7 +287,7 @@ class Past:
                 if not accept(snapshot):
                     return _ChainPosition(point, chain, following=pointer)
                 extend_agent(point.agent, snapshot)
-            except PROOF_ERRORS as error:
+            except VERIFICATION_ERRORS as error:
                 self.warnings.append(str(error))
                 return _ChainPosition(point, chain, following=pointer)
             self._move_to(point, snapshot)
@@ -300,7 +300,7 @@ class Past:
         try:
             snapshot = self.read(chain.pointers[0])
             point = Point(start_agent(snapshot), 0)
-        except PROOF_ERRORS as error:
+        except VERIFICATION_ERRORS as error:
             self.warnings.append(str(error))
             previous = next(older, None)
             if previous is None:
@@ -352,7 +352,7 @@ class Past:
 
     def held(self, pointer: Pointer, state: bytes | None) -> Point:
         """The agent at a full snapshot that belongs to a checkpoint. ``state`` is the hash that the
-        state must have, if that is known. Raises one of ``PROOF_ERRORS``.
+        state must have, if that is known. Raises one of ``VERIFICATION_ERRORS``.
         """
         snapshot = self.read(pointer)
         check_payload(snapshot)

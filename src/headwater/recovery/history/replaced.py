@@ -27,7 +27,7 @@ from headwater.log.messages.dead_letters import DeadLetter, decode_letter
 from headwater.log.messages.redeliveries import LetterStage, LetterTable
 from headwater.log.records import parse
 from headwater.log.snapshots.encoding import Snapshot
-from headwater.log.snapshots.integrity import PROOF_ERRORS
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 from headwater.recovery.fallbacks import OLDER, Event, Events, Search, from_sources, replay_to
 from headwater.recovery.history.past import Point
 from headwater.recovery.recover import Recovery
@@ -121,7 +121,7 @@ def _read_remains(recovery: Recovery, prefix: bytes) -> Remains | None:
     for message in in_first_order(candidates):
         try:
             letter = decode_letter(message.value() or b"")
-        except PROOF_ERRORS:
+        except VERIFICATION_ERRORS:
             continue
         if letter.offset < 0 and letter.key and letter.key.startswith(prefix):
             by_key.setdefault(letter.key, bytearray()).extend(letter.value or b"")

@@ -16,7 +16,12 @@ from headwater.log.messages.inboxes import is_inbox
 from headwater.log.snapshots.chunks import is_chunk_key
 from headwater.log.snapshots.encoding import Pointer, Snapshot
 from headwater.log.snapshots.full_and_incremental import INCREMENTAL
-from headwater.log.snapshots.integrity import PROOF_ERRORS, extend_agent, split_patches, start_agent
+from headwater.log.snapshots.integrity import (
+    VERIFICATION_ERRORS,
+    extend_agent,
+    split_patches,
+    start_agent,
+)
 from headwater.recovery.chains import SnapshotChain
 from headwater.recovery.history.past import Past
 from headwater.recovery.history.time_travel import past_of
@@ -107,7 +112,7 @@ def _agents_of(recovery: Recovery, session: str) -> Counter[str]:
                 # The search for the name spares decoding most records.
                 if name not in value or is_chunk_key(key) or is_inbox(key):
                     continue
-                with suppress(*PROOF_ERRORS):
+                with suppress(*VERIFICATION_ERRORS):
                     record = codec("Snapshot").decode(value)
                     if record["session_id"] == session:
                         agent_id = record["agent_id"]
@@ -152,7 +157,7 @@ def _describe_chain(past: Past, chain: SnapshotChain) -> Iterator[SnapshotInfo]:
     for records, pointer in enumerate(chain.pointers, 1):
         try:
             snapshot = past.read(pointer)
-        except PROOF_ERRORS as problem:
+        except VERIFICATION_ERRORS as problem:
             past.warnings.append(str(problem))
             return
         if error is None:
@@ -161,7 +166,7 @@ def _describe_chain(past: Past, chain: SnapshotChain) -> Iterator[SnapshotInfo]:
                     agent = start_agent(snapshot)
                 else:
                     extend_agent(agent, snapshot)
-            except PROOF_ERRORS as problem:
+            except VERIFICATION_ERRORS as problem:
                 error = str(problem)
         verified = None if error else agent
         yield _info(snapshot, pointer, verified, base_id=base_id, records=records, error=error)
@@ -206,6 +211,6 @@ def _changes(snapshot: Snapshot) -> Changes:
     for patch in split_patches(snapshot.payload):
         try:
             ops += decode_patch(patch)
-        except PROOF_ERRORS:
+        except VERIFICATION_ERRORS:
             continue  # it changed nothing
     return describe(ops)

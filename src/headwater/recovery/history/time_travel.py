@@ -25,7 +25,7 @@ from headwater.log.checkpoints import Checkpoint, CheckpointState
 from headwater.log.fold import OUTSIDE, VERSIONED, Admission, Head, admit, advance
 from headwater.log.records import parse
 from headwater.log.snapshots.encoding import Pointer
-from headwater.log.snapshots.integrity import PROOF_ERRORS
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 from headwater.recovery.history.checkpoints import find_checkpoint
 from headwater.recovery.history.past import Missing, Past, Point
 from headwater.recovery.history.replaced import find_replaced
@@ -37,7 +37,7 @@ log = logging.getLogger("headwater.recovery")
 Moment = int | datetime | str
 """A version, a time with a zone, text such as ``"10m ago"``, or a checkpoint's or snapshot's id."""
 
-_REFUSED: tuple[type[HeadwaterError], ...] = (*PROOF_ERRORS, Unprovable)
+_REFUSED: tuple[type[HeadwaterError], ...] = (*VERIFICATION_ERRORS, Unprovable)
 # The version in a checkpoint's id.
 _VERSION = re.compile(r"-(\d+)(?:-|$)")
 # A snapshot's id: its first and last version, with or without the agent's id before them.
@@ -366,7 +366,7 @@ class _MomentFinder:
             try:
                 held = Pointer(state.offset, version, version, state.original_size)
                 return past.held(held, checkpoint.state_hash)
-            except PROOF_ERRORS as error:
+            except VERIFICATION_ERRORS as error:
                 past.warnings.append(f"the checkpoint's own snapshot is invalid: {error}")
         point = past.at_version(version)
         if checkpoint.state_hash not in (None, _hash_of(point)):
@@ -395,7 +395,7 @@ class _MomentFinder:
         try:
             for chain in past.chains():
                 oldest = past.read(chain.pointers[0])
-        except PROOF_ERRORS as error:
+        except VERIFICATION_ERRORS as error:
             past.warnings.append(str(error))
         if oldest is None:
             return "No snapshot is kept, only recent events"

@@ -51,7 +51,7 @@ from headwater.state.runtime.inbox import Inbox, MessageSource
 from headwater.state.values.codec import SCALARS, pack
 from headwater.state.values.conversion import MOST_BYTES, NO_TYPES, Proxy, Types, shown_path
 from headwater.state.values.tags import has_tags
-from headwater.state.values.unknown_fields import OUTDATED
+from headwater.state.values.unknown_fields import OUTDATED_CLASSES
 
 __all__ = ["ListView", "MapView", "Recorder", "SetView", "StateView", "plain", "read_only"]
 
@@ -202,7 +202,7 @@ class Recorder:
             raise ChangeRejected(
                 "an exception interrupted an operation on this state; make the whole change again"
             )
-        if OUTDATED and self._objects is not None:
+        if OUTDATED_CLASSES and self._objects is not None:
             self._objects.check(self.undo, self.ops, self.types)
         if self._has_unpacked_sets:
             for index, op in enumerate(self.ops):
@@ -257,7 +257,7 @@ class Recorder:
 
     def _note_added(self, stored: Any, place: Place) -> None:
         """Note the program's new objects, if this process has read any with unknown fields."""
-        if OUTDATED and not self.is_internal and not is_reserved(place):
+        if OUTDATED_CLASSES and not self.is_internal and not is_reserved(place):
             self.objects.note_added(stored)
 
     def edited_places(self) -> list[Place]:

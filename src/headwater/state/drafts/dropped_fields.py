@@ -18,7 +18,7 @@ from headwater.state.values.codec import pack
 from headwater.state.values.conversion import Types
 from headwater.state.values.objects import declared_fields
 from headwater.state.values.tags import CONTAINERS, OBJECT
-from headwater.state.values.unknown_fields import OUTDATED, ObjectForm, Origins
+from headwater.state.values.unknown_fields import OUTDATED_CLASSES, ObjectForm, Origins
 
 
 class DraftObjects:
@@ -61,7 +61,7 @@ class DraftObjects:
 
 def check_replacement(old: Any, new: Any, origins: Origins, types: Types) -> None:
     """Raise :class:`ChangeRejected` if storing ``new`` for ``old`` may drop an unknown field."""
-    if OUTDATED:
+    if OUTDATED_CLASSES:
         _check(_objects_in(old, {}), _objects_in(new, {}), origins, types)
 
 
@@ -70,14 +70,14 @@ def _check(
 ) -> None:
     """Apply the rule to a change that removes the objects ``before``, and stores ``after``."""
     # `form[1]` is the class name. It is inlined for speed, since this may visit a whole state.
-    old = [(pack(form), form) for form in before if types.class_for(form[1]) in OUTDATED]
+    old = [(pack(form), form) for form in before if types.class_for(form[1]) in OUTDATED_CLASSES]
     removed = Counter(packed for packed, _ in old)
 
     # An object that is stored again cancels one removal. Any other object is new.
     added: dict[Any, set[frozenset[str]]] = {}  # by class, the field names of each new object
     for form in after:
         cls = types.class_for(form[1])
-        if cls not in OUTDATED:
+        if cls not in OUTDATED_CLASSES:
             continue
         packed = pack(form)
         origin = origins.get(packed, packed)

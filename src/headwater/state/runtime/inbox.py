@@ -255,7 +255,7 @@ class Inbox:
             selected = self._isolate_last_attempt(selected, cursor)
         return self._take(selected, stored, cursor)
 
-    def _take_these(self, selected: Sequence[StoredMessage]) -> list[Message]:
+    def _take_selected(self, selected: Sequence[StoredMessage]) -> list[Message]:
         """Take the unread messages on which a function has acted already."""
         return self._take(selected, self._source.messages(), self._cursor())
 

@@ -25,7 +25,7 @@ RECORDS = "records"
 """By name, the waits and children that a rerun must reach. Releases up to 0.12.0 also added each
 call that has an undo, with the value True."""
 NOTES = "notes"
-"""By name, each `Note`. Changed code may leave one unused."""
+"""By name, each `NoteKey`. Changed code may leave one unused."""
 WAITS_AT = "waits_at"
 """File and line of the present wait."""
 REPORTS = "reports"
@@ -72,14 +72,14 @@ STOP = "stop of the turn"
 """A record with a time between the turn's calls and those of its clean-up."""
 
 
-class Note[T_co](str):
+class NoteKey[T_co](str):
     """The key of a note whose value has the type ``T_co``, or the prefix of such keys."""
 
     __slots__ = ()
 
-    def of(self, name: object) -> Note[T_co]:
+    def of(self, name: object) -> NoteKey[T_co]:
         """The key of the note on one call, wait, child or task."""
-        return Note(f"{self}{name}")
+        return NoteKey(f"{self}{name}")
 
 
 class CallNote(NamedTuple):
@@ -114,80 +114,80 @@ HANDLER, CLEAN_UP = "handler", "clean-up"
 
 # The notes on calls. Each is written before its call's result, or in the same change.
 
-CALL = Note[list[Any]]("block of call ")
+CALL = NoteKey[list[Any]]("block of call ")
 """A `CallNote`, also for a call that is only planned. Their order is the order of the calls. It is
 kept, since its key has the prefix `BLOCK_OF`."""
-ATTEMPTS = Note[int]("")
+ATTEMPTS = NoteKey[int]("")
 """The start of an idempotent effect, in place of an intent. It is 1, and a clean-up adds its
 failures. It is 0 once the effect is known not to have been made, or a stop has interrupted it. It
 is kept as 1."""
-FAILURES = Note[list[int]]("failures of ")
+FAILURES = NoteKey[list[int]]("failures of ")
 """How often a read with ``attempts`` has raised. The failed step writes it."""
-BOOKS = Note[list[int]]("books ")
+BOOKS = NoteKey[list[int]]("books ")
 """The time at which an idempotent effect in a saga began, outside of clean-up code."""
-DOUBTED = Note[list[int] | bool]("doubted ")
+DOUBTED = NoteKey[list[int] | bool]("doubted ")
 """The token of the unknown effect into which a restore or a fork has turned a call, by rule 6 of
 docs/internals/functions.md. Release 0.11.0 wrote True.
 """
-MAY_UNDO = Note[bool]("may undo ")
+MAY_UNDO = NoteKey[bool]("may undo ")
 """For an inherited undo call: False once it is an unknown effect, and True once that was withdrawn.
 A fork removes it."""
-VOID = Note[list[str]]("void replies")
+VOID = NoteKey[list[str]]("void replies")
 """The `LATER` calls that were unused when the restored turn passed a wait or got `Cancelled`."""
 _OLD_STARTS = "uuids of ", "under way ", "begun "
 """The prefixes of the notes with which 0.11.0 marked a start that has no `ATTEMPTS`."""
 
 # The notes on values, waits, children and sagas.
 
-BLOCK_OF = Note[str]("block of ")
+BLOCK_OF = NoteKey[str]("block of ")
 """The ``finally`` or ``except`` block that drew a value. It is kept."""
-SINCE = Note[bool]("since ")
+SINCE = NoteKey[bool]("since ")
 """The answer of ``ctx.since``."""
-CLEAN_UP_WAIT = Note[dict[str, Any]]("")
+CLEAN_UP_WAIT = NoteKey[dict[str, Any]]("")
 """The record of a clean-up's wait, which a retry or a fork does not reach."""
-OPENING = Note[str]("opening")
+OPENING = NoteKey[str]("opening")
 """The name of the turn's first ``ctx.receive``, without the count. Empty if work preceded that,
 which a new turn would repeat."""
-OUTCOME_OF = Note[list[Any]]("outcome of ")
+OUTCOME_OF = NoteKey[list[Any]]("outcome of ")
 """A child's value and error."""
-LATE_IN = Note[list[str]]("late in ")
+LATE_IN = NoteKey[list[str]]("late in ")
 """The children that a ``gather`` is about to cancel."""
-POLLS_IN = Note[list[int]]("polls in ")
+POLLS_IN = NoteKey[list[int]]("polls in ")
 """The time at which a fork's ``gather`` first polled the original's children."""
-COMPLETED = Note[bool]("")
+COMPLETED = NoteKey[bool]("")
 """A saga has completed."""
-SAGAS_OF = Note[list[str]]("sagas of ")
+SAGAS_OF = NoteKey[list[str]]("sagas of ")
 """For the first undo call of a parallel saga: the names of that saga and those around it."""
-UNDONE_AHEAD = Note[bool]("undone ahead")
+UNDONE_AHEAD = NoteKey[bool]("undone ahead")
 """A clean-up has not waited for an overdue call."""
-CAUGHT, CAUGHT_FROM_TASK = Note[bool]("caught"), Note[bool]("caught from a task")
+CAUGHT, CAUGHT_FROM_TASK = NoteKey[bool]("caught"), NoteKey[bool]("caught from a task")
 """With a count: a handler catches the exception that has reached a ``finally`` block."""
 
 # The notes on parallel tasks.
 
-PARALLEL = Note[str | bool]("parallel")
+PARALLEL = NoteKey[str | bool]("parallel")
 """Other tasks than the function's own have used the context. It is `GRANTED` if their permits have
 a noted order, and True in a turn that began without one."""
-CANCELLED = Note[list[int]]("cancelled")
+CANCELLED = NoteKey[list[int]]("cancelled")
 """The place in the order of the results at which a task has got `Cancelled`."""
-BARRED = Note[list[int]]("barred")
+BARRED = NoteKey[list[int]]("barred")
 """The place in that order at which a task has continued because a sibling failed."""
-GRANTED = Note[list[int]]("granted")
+GRANTED = NoteKey[list[int]]("granted")
 """The place in that order at which a task has got a limit's permit."""
-LEFT = Note[list[int]]("left")
+LEFT = NoteKey[list[int]]("left")
 """The place in that order at which a task has continued after its saga's undo calls."""
-BRANCH_OF = Note[list[int]]("branch of ")
+BRANCH_OF = NoteKey[list[int]]("branch of ")
 """The number under which a task draws its values. It is kept."""
 
 # The notes on the rest of the state.
 
-DATA_BEFORE = Note[list[Any]]("data before ")
+DATA_BEFORE = NoteKey[list[Any]]("data before ")
 """A published key's value at the turn's start, if it had one. An upgrade of the state converts it.
 """
-SHOWN = Note[str]("shown ")
+SHOWN = NoteKey[str]("shown ")
 """The digest of a published value or a reply that a change has stored. An upgrade of the state
 removes those of the keys that it converts."""
-QUESTION_OF = Note[str]("question of ")
+QUESTION_OF = NoteKey[str]("question of ")
 """A question's name, by its digest without the fields that a ``default_factory`` fills."""
 BEFORE_UPGRADE = "before upgrade"
 """The version in the log that preceded the last upgrade of the state, which writes this note."""

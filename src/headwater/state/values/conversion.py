@@ -45,7 +45,7 @@ from headwater.state.values.scalars import RecordedZone, Refused
 from headwater.state.values.size_limit import Oversized, ValueMeasure, note_place
 from headwater.state.values.sizes import FIXED_SIZE, flat_size, measure_text, room_after
 from headwater.state.values.unknown_fields import (
-    OUTDATED,
+    OUTDATED_CLASSES,
     ObjectForm,
     Origins,
     note_read,
@@ -398,7 +398,7 @@ class Types:
         except Exception as error:  # noqa: BLE001 - defaults and hooks are the application's code
             problem = f"the stored {name} does not fit its class ({error}); migrate the state"
             return replace(stored, problem=problem)
-        if cls in OUTDATED or not fields.keys() <= objects.declared_fields(cls):
+        if cls in OUTDATED_CLASSES or not fields.keys() <= objects.declared_fields(cls):
             _note_unknown_fields(
                 value, (tags.OBJECT, name, flat, unset, as_json), family.fields(value)
             )
@@ -415,8 +415,8 @@ def _note_unknown_fields(value: Any, stored: ObjectForm, attributes: Collection[
     unknown = [name for name in flat[::2] if name not in declared]
     hidden = [name for name in unknown if name in as_json or name not in attributes]
     if not objects.takes_extra_fields(cls):
-        OUTDATED.add(cls)
-    if hidden or cls in OUTDATED:
+        OUTDATED_CLASSES.add(cls)
+    if hidden or cls in OUTDATED_CLASSES:
         note_read(value, stored, hidden)
 
 

@@ -20,7 +20,7 @@ ObjectForm = tuple[Any, ...]
 Origins = dict[bytes, bytes]
 """For each object that was read and then stored again, maps its new packed form to its old one."""
 
-OUTDATED: set[type] = set()
+OUTDATED_CLASSES: set[type] = set()
 """The classes for which this process has read an object with an unknown field."""
 
 _FIRST_PRUNING = 1024

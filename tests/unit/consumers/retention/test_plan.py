@@ -21,10 +21,10 @@ from consumers.retention.model import (
     HELD,
     UNREADABLE,
     Indexed,
+    LiveSnapshot,
     Marked,
     PartitionRecords,
     State,
-    Stored,
 )
 from consumers.retention.plan import Deleted, count_losses, staying
 from headwater.backup.pin import BackupPin, decode_pin, encode_pin
@@ -52,12 +52,14 @@ def pinned(events: int, snapshots: int, checkpoints: int, expires_at: int = NOW 
     )
 
 
-def stored(offset: int, low: int, high: int | None = None, at: int = OLD, **more: Any) -> Stored:
+def stored(
+    offset: int, low: int, high: int | None = None, at: int = OLD, **more: Any
+) -> LiveSnapshot:
     """A snapshot of agent a: a full one at ``low``, or an increment up to ``high``."""
     kind = more.pop("kind", FULL if high is None else INCREMENTAL)
     name = more.pop("agent_id", "a")
     key = snapshot_key(name, low, low if high is None else high)
-    return Stored(
+    return LiveSnapshot(
         key=held_id(name, low) if kind == HELD else key,
         agent_id=name,
         kind=kind,
@@ -87,7 +89,7 @@ def marked(name: str, version: int, at: int = YOUNG, type_: str = "manual", **mo
     )
 
 
-def holdings(*records: Stored, version: int = 9, **more: Any) -> PartitionRecords:
+def holdings(*records: LiveSnapshot, version: int = 9, **more: Any) -> PartitionRecords:
     """A partition in which the index of agent a lists the offsets of ``listed``."""
     listed = tuple(more.pop("listed", ()))
     entry = Indexed(version=version, offsets=listed, written_at=more.pop("indexed_at", OLD))

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from consumers.strategies.actions.load_shedding import ShedPolicy, heaviest, weight_of
-from consumers.strategies.performance_degradation import ACTIONS, Action, Cause, diagnose
+from consumers.strategies.performance_degradation import ACTIONS, Action, DegradationCause, diagnose
 from consumers.strategies.timeout import back_off_s
 from headwater.fleet.latency import quantile_ms
 from headwater.fleet.nodes import FleetNode
@@ -42,44 +42,46 @@ def test_slow_brokers_explain_a_slow_fleet() -> None:
     """Even if a node is overloaded, too."""
     nodes = [node("a", rtt_ms=300.0, cpu=2.0), node("b", rtt_ms=250.0), node("c")]
     found = diagnose("node:a", "step_ms", nodes, {})
-    assert (found.cause, found.nodes) == (Cause.BROKERS, ("a", "b", "c"))
-    assert diagnose("fleet", "commit_ms", [node("a")], {}).cause is Cause.BROKERS
+    assert (found.cause, found.nodes) == (DegradationCause.BROKERS, ("a", "b", "c"))
+    assert diagnose("fleet", "commit_ms", [node("a")], {}).cause is DegradationCause.BROKERS
 
 
 def test_an_overloaded_node_is_distinguished_from_a_slow_one() -> None:
     """By its CPU and the delay of its event loop; silent nodes are ignored."""
     for busy in (node("a", cpu=1.9), node("a", lag_ms=400.0)):
         found = diagnose("node:a", "step_ms", [busy, node("b")], {"a": 90.0, "b": 10.0})
-        assert (found.cause, found.nodes) == (Cause.OVERLOADED_NODE, ("a",))
+        assert (found.cause, found.nodes) == (DegradationCause.OVERLOADED_NODE, ("a",))
     nodes = [node("a"), node("b"), node("c", cpu=2.0, silent_s=9.0)]
     found = diagnose("node:a", "step_ms", nodes, {"a": 90.0, "b": 10.0})
-    assert (found.cause, found.nodes) == (Cause.SLOW_NODE, ("a",))
+    assert (found.cause, found.nodes) == (DegradationCause.SLOW_NODE, ("a",))
 
 
 def test_a_kind_that_is_slow_everywhere_is_not_a_nodes_fault() -> None:
     """Moving its agents would not help."""
     nodes = [node("a"), node("b"), node("c")]
     times = {"a": 90.0, "b": 80.0, "c": 85.0}
-    assert diagnose("node:a", "step_ms", nodes, times).cause is Cause.SLOW_KIND
-    assert diagnose("kind:Worker", "step_ms", nodes, times).cause is Cause.SLOW_KIND
+    assert diagnose("node:a", "step_ms", nodes, times).cause is DegradationCause.SLOW_KIND
+    assert diagnose("kind:Worker", "step_ms", nodes, times).cause is DegradationCause.SLOW_KIND
     found = diagnose("kind:Worker", "step_ms", nodes, {"a": 90.0, "b": 9.0, "c": 10.0})
-    assert (found.cause, found.nodes) == (Cause.SLOW_NODE, ("a",))
-    assert diagnose("fleet", "step_ms", nodes, {}).cause is Cause.UNKNOWN
+    assert (found.cause, found.nodes) == (DegradationCause.SLOW_NODE, ("a",))
+    assert diagnose("fleet", "step_ms", nodes, {}).cause is DegradationCause.UNKNOWN
 
 
 def test_a_node_is_slow_only_beside_a_faster_live_one() -> None:
     nodes = [node("a"), node("b"), node("dead", silent_s=9.0)]
     for times in ({}, {"a": 90.0}, {"b": 10.0}, {"a": 90.0, "dead": 10.0}):
         found = diagnose("node:a", "step_ms", nodes, times)
-        assert (found.cause, found.nodes) == (Cause.SLOW_KIND, ("a",))
+        assert (found.cause, found.nodes) == (DegradationCause.SLOW_KIND, ("a",))
 
 
 def test_only_a_node_that_is_slower_than_others_has_its_agents_restarted() -> None:
-    assert [cause for cause in Cause if Action.RESTART in ACTIONS[cause]] == [Cause.SLOW_NODE]
+    assert [cause for cause in DegradationCause if Action.RESTART in ACTIONS[cause]] == [
+        DegradationCause.SLOW_NODE
+    ]
 
 
 def test_every_cause_has_actions_and_evidence() -> None:
-    assert set(ACTIONS) == set(Cause)
+    assert set(ACTIONS) == set(DegradationCause)
     assert all(ACTIONS.values())
 
 

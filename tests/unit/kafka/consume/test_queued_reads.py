@@ -33,7 +33,7 @@ class FakeLog:
         self.note("firsts", sorted(partitions))
         return {p: p for p in partitions}
 
-    def told_ends(self, topic, partitions):
+    def reported_ends(self, topic, partitions):
         self.note("ends", sorted(partitions))
         return {p: 10 + p for p in partitions if p not in self.silent}
 
@@ -106,7 +106,7 @@ def scans(topic, *spans):
 
 
 def test_ends_take_one_request_and_each_caller_gets_its_own(log, topic, queue):
-    calls = [partial(topic.end, p) for p in (0, 1, 1)] + [partial(topic.told_ends, [1, 2])]
+    calls = [partial(topic.end, p) for p in (0, 1, 1)] + [partial(topic.reported_ends, [1, 2])]
     assert results(queue(*calls)) == [10, 11, 11, {1: 11, 2: 12}]
     assert log.requests == [("ends", [0, 1, 2])]
 

@@ -15,11 +15,11 @@ from headwater.log.snapshots.chunks import Sealed, decode_snapshot, seal
 from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
 from headwater.log.snapshots.full_and_incremental import full_snapshot, increment, pack_patches
 from headwater.log.snapshots.integrity import (
-    PROOF_ERRORS,
+    VERIFICATION_ERRORS,
     check_payload,
     extend_agent,
-    prove_chain,
-    prove_records,
+    verify_chain,
+    verify_records,
 )
 from headwater.state.patch import SET, encode_patch
 
@@ -80,8 +80,8 @@ def _chain() -> tuple[list[Snapshot], IndexEntry]:
 def test_records_prove_what_their_snapshots_prove() -> None:
     """With the time of the last one."""
     chain, entry = _chain()
-    agent, created_at = prove_records([seal(s).value() for s in chain], entry) or (None, 0)
-    assert (agent, created_at) == (prove_chain(chain, entry), 1002)
+    agent, created_at = verify_records([seal(s).value() for s in chain], entry) or (None, 0)
+    assert (agent, created_at) == (verify_chain(chain, entry), 1002)
     assert agent is not None and agent.inapplicable == 5
 
 
@@ -99,7 +99,7 @@ def test_damaged_records_prove_no_other_state() -> None:
     """Whichever byte was changed or is missing: the state is right, or there is none."""
     chain, entry = _chain()
     values = [seal(s).value() for s in chain]
-    document = prove_chain(chain, entry).document
+    document = verify_chain(chain, entry).document
     for number, value in enumerate(values):
         for at in range(10, len(value)):
             flipped = value[:at] + bytes([value[at] ^ 0x81]) + value[at + 1 :]
@@ -107,14 +107,14 @@ def test_damaged_records_prove_no_other_state() -> None:
                 records = [*values[:number], damaged, *values[number + 1 :]]
                 agent = _proved(records, entry)
                 assert agent is None or agent.document == document
-                with suppress(*PROOF_ERRORS):
+                with suppress(*VERIFICATION_ERRORS):
                     snapshots = [decode_snapshot(record) for record in records]
-                    assert agent is None or prove_chain(snapshots, entry).document == document
+                    assert agent is None or verify_chain(snapshots, entry).document == document
 
 
 def _proved(records: list[bytes], entry: IndexEntry) -> FoldedAgent | None:
-    with suppress(LookupError, ValueError, *PROOF_ERRORS):
-        agent, _ = prove_records(records, entry) or (None, 0)
+    with suppress(LookupError, ValueError, *VERIFICATION_ERRORS):
+        agent, _ = verify_records(records, entry) or (None, 0)
         return agent
     return None
 

@@ -12,8 +12,8 @@ from headwater.config import Config
 from headwater.fleet.records import Route
 from headwater.node.background import TaskPool
 from headwater.node.hosted import kind_of
-from headwater.node.limits.admission import Admission
-from headwater.node.limits.queue_places import Places
+from headwater.node.limits.admission import WorkAdmission
+from headwater.node.limits.queue_places import QueuePlaces
 from headwater.node.ownership.pending_starts import PendingStarts
 from headwater.node.ownership.reclaim import Reclaimer
 from headwater.node.steps.agent_slot import NEVER
@@ -40,7 +40,7 @@ class Stage:
         self.host = SimpleNamespace(
             slots={}, fenced=False, schedule=self.schedule, clock=self.clock
         )
-        self.admission = Admission(self.host, self.lease, lambda: self.backlog_s)
+        self.admission = WorkAdmission(self.host, self.lease, lambda: self.backlog_s)
         for number in range(agents):
             slot = self.host.slots[f"a{number}"] = new_slot(f"a{number}", KIND, self.clock)
             slot._checks.admit = self.admission.step
@@ -195,7 +195,7 @@ def test_steps_that_wait_come_before_new_agents():
 
 def test_a_backlog_of_records_lets_begun_work_go_first_but_a_lone_one_does_not_wait():
     stage = Stage(0)
-    admission = Admission(stage.host, stage.lease, lambda: 0.5)
+    admission = WorkAdmission(stage.host, stage.lease, lambda: 0.5)
     assert [admission.deliveries(each) for each in (200, 200, 1)] == [200, 0, 1]
     assert admission.deliveries(200, "another source") == 200
     stage.run(3)
@@ -255,7 +255,7 @@ def test_only_admitted_agents_are_started_and_the_oldest_first():
     host.life = SimpleNamespace(
         recovery=SimpleNamespace(glance=lambda *_, **__: None, partition_of=len)
     )
-    host.places, host.max_agents = Places(None, {}, float, wiring()), 100
+    host.places, host.max_agents = QueuePlaces(None, {}, float, wiring()), 100
     fleet = SimpleNamespace(is_read=True, heartbeats_read=ready)
     fleet.assignment = lambda: SimpleNamespace(node=lambda *_: "n")
     starts = PendingStarts(host, fleet, lambda: 100, lambda _: 3)

@@ -15,7 +15,7 @@ from headwater.fleet.records import Route
 from headwater.fleet.routes.table import RouteTable
 from headwater.log.lifecycle.entry import LifeEntry
 from headwater.node.hosted import kind_of
-from headwater.node.limits.queue_places import Places
+from headwater.node.limits.queue_places import QueuePlaces
 from headwater.node.ownership.pending_starts import PendingStarts, start_gate
 from headwater.testing.limits import MemoryPermits
 from tests.support.wiring import new_slot, wiring
@@ -33,7 +33,7 @@ class Starter:
         ready.set()
         config = Config(bootstrap_servers="nowhere:9092")
         context = SimpleNamespace(config=config, permits=MemoryPermits(SimpleNamespace(now_ms=0)))
-        self.places = Places(SimpleNamespace(context=context), kinds, time.monotonic, wiring())
+        self.places = QueuePlaces(SimpleNamespace(context=context), kinds, time.monotonic, wiring())
         self.places._lives = lambda names: {n: LifeEntry(labels=self.labels[n]) for n in names}
         self.kinds_by_name, self.slots, self.max_agents = kinds, {}, 1
         self.client = SimpleNamespace(node_id="n", config=config)

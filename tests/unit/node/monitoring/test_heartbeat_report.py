@@ -11,7 +11,7 @@ from headwater import Config
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Heartbeat, NodeMode
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
-from headwater.node.limits.queue_places import Places
+from headwater.node.limits.queue_places import QueuePlaces
 from headwater.node.monitoring.heartbeat_report import HeartbeatReporter
 from headwater.node.steps.agent_run import AgentRun
 from headwater.node.steps.agent_slot import AgentSlot
@@ -44,7 +44,7 @@ class FakeHost:
         kind: AgentKind = kind_of(Worker)
         self.kinds = self.kinds_by_name = {kind.name: kind}
         self.mode = NodeMode.RUNNING
-        self.places = Places(None, {}, float, wiring())
+        self.places = QueuePlaces(None, {}, float, wiring())
         self.removed: list[AgentSlot] = []
         self.changed: set[AgentSlot] = set()
         self.stepped: set[AgentSlot] = set()

@@ -20,7 +20,7 @@ from headwater.lifecycle.queries import outcomes, results
 from headwater.log.fold import genesis
 from headwater.log.lifecycle.entry import LifeEntry
 from headwater.node.hosted import kind_of
-from headwater.node.limits.queue_places import Places
+from headwater.node.limits.queue_places import QueuePlaces
 from headwater.node.ownership.pending_starts import PendingStarts
 from headwater.recovery import index
 from streams.snapshots.index.wait_review import WaitReview
@@ -130,7 +130,7 @@ def pending_starts(monkeypatch, round_trip_s, room):
     client = SimpleNamespace(node_id="n", config=cluster(round_trip_s))
     host = SimpleNamespace(client=client, kinds_by_name={kind.name: kind})
     host.places, fleet = (
-        Places(None, {}, clock, wiring()),
+        QueuePlaces(None, {}, clock, wiring()),
         SimpleNamespace(assignment=lambda: assignment),
     )
     starts = PendingStarts(host, fleet, lambda: room, int)

@@ -82,7 +82,7 @@ def budgets(harness, agent_id="a"):
 
 @pytest.fixture
 def harness():
-    unknown_fields.OUTDATED.clear()  # as in a new process
+    unknown_fields.OUTDATED_CLASSES.clear()  # as in a new process
     with Harness(types=TYPES) as harness:
         yield harness
 

@@ -14,7 +14,7 @@ from headwater.errors import ConfigError
 from headwater.log.checkpoint_markers import Note, encode_note
 from headwater.log.lifecycle.entry import LIFE_HEADER, LIFE_KEY, LifeNote, encode_life
 from headwater.log.messages.inboxes import inbox_id
-from headwater.log.records import RecordKind, encode_outside
+from headwater.log.records import RecordType, encode_outside
 from headwater.log.snapshots.index_lists import GONE
 from headwater.recovery.chains import SnapshotCache
 from headwater.state.patch import REMOVE, SET, encode_patch
@@ -126,7 +126,7 @@ def idle(author):
 
 def barrier(author, note=b""):
     writer = {"node_id": "n", "incarnation": bytes(16), "created_at": 5}
-    return by(author, encode_outside(author.agent_id, RecordKind.BARRIER, note, **writer))
+    return by(author, encode_outside(author.agent_id, RecordType.BARRIER, note, **writer))
 
 
 def test_a_finished_agent_leaves_with_its_inbox_and_their_snapshots():

@@ -13,7 +13,7 @@ from headwater.errors import InvalidState, UndecodableRecord
 from headwater.log.messages.dead_letters import decode_letter
 from headwater.log.snapshots.chunks import decode_snapshot, seal
 from headwater.log.snapshots.full_and_incremental import FULL, INCREMENTAL
-from headwater.log.snapshots.integrity import prove_chain, split_patches
+from headwater.log.snapshots.integrity import split_patches, verify_chain
 from headwater.state.patch import SET, encode_patch
 from headwater.wire import codec
 from streams.snapshots.planner import payload_of
@@ -357,7 +357,7 @@ def test_a_release_that_could_read_a_skipped_record_skips_it_as_well() -> None:
     rig.commit()
     entry = rig.store.entry("a")
     assert (entry.head.hash, entry.head.version) == (a.hash, 3)
-    proved = prove_chain(chain_at(rig.store.fetch_snapshots, "a", entry.snapshots), entry)
+    proved = verify_chain(chain_at(rig.store.fetch_snapshots, "a", entry.snapshots), entry)
     assert (proved.document["messages"], proved.inapplicable) == (["1", "3"], 1)
     check_store(rig.store, rig.store.events)
 

@@ -11,7 +11,7 @@ from headwater.log.checkpoint_markers import Forget, Note, PolicyNote, encode_no
 from headwater.log.checkpoints import POLICY_KEY, decode_checkpoint
 from headwater.log.fold import genesis
 from headwater.log.lifecycle import entry
-from headwater.log.records import RecordKind, encode_outside
+from headwater.log.records import RecordType, encode_outside
 from headwater.log.snapshots.full_and_incremental import encode_entry
 from headwater.tiers import open_tier
 from streams.snapshots.checkpoints import known_ids
@@ -22,7 +22,7 @@ from tests.support.rig import Rig
 
 def outside(note, at=100):
     writer = {"node_id": "elsewhere", "incarnation": bytes(16), "created_at": at}
-    return b"a", encode_outside("a", RecordKind.BARRIER, encode_note(note), **writer)
+    return b"a", encode_outside("a", RecordType.BARRIER, encode_note(note), **writer)
 
 
 def manual(name, at=100):

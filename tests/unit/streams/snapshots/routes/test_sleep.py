@@ -16,7 +16,7 @@ from headwater.log.lifecycle.entry import (
     encode_life,
 )
 from headwater.log.messages.inboxes import inbox_id
-from headwater.log.records import RecordKind, encode_outside
+from headwater.log.records import RecordType, encode_outside
 from headwater.log.snapshots.index_lists import GONE, LifeStage, stage_prefix
 from streams.snapshots.index.derivation import rebuilt
 from streams.snapshots.routes import spare_routes
@@ -43,7 +43,7 @@ class ReleasedAgent(Rig):
     def note(self, **fields):
         header = encode_life(LifeNote(at=1, **fields))
         value = encode_outside(
-            "a", RecordKind.BARRIER, b"", node_id="n", incarnation=bytes(16), created_at=1
+            "a", RecordType.BARRIER, b"", node_id="n", incarnation=bytes(16), created_at=1
         )
         place = {"topic": "events", "partition": 0, "offset": len(self.store.events)}
         self.store.events.append(
