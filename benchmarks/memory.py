@@ -32,14 +32,14 @@ from tests.support.compaction import Author
 AGENTS, QUICK_AGENTS = 60_000, 16_000
 SMALL_CACHES = "8MiB"
 TARGETS = {"finished_growth": Target(at_most=1.1), "idle_growth": Target(at_most=1.1)}
-_WAVE = 2000
+_BATCH = 2000
 _TEXT = "Where is my order? " * 50
 _QUARTERS = (1, 2, 3, 4)
 _LOOKS, _LOOK_S, _RESTING_SHARE = 30, 0.1, 0.05
 """A compactor rests if it uses less than this share of a core during so many looks."""
 _PATIENCE_S = 240.0
 _COMPACT = ("compact", "--commit-interval-ms", "250")
-"""By default, the commit of a wave could wait 18 s for its turn."""
+"""By default, the commit of a batch could wait 18 s for other commits."""
 
 _Records = Callable[[Author, int], list[bytes]]
 
@@ -145,14 +145,14 @@ def _compactor(config: Config, side: _Side, interval: str) -> Iterator[psutil.Pr
 
 
 def _write(config: Config, records: _Records, numbers: range) -> None:
-    """Each wave waits for its commit, so that the compactor has no backlog in memory."""
+    """Each batch waits for its commit, so that the compactor has no backlog in memory."""
     topic = config.topic("events")
     with (
         closing(Positions(config)) as positions,
         closing(Writer(clients.producer(config), _PATIENCE_S)) as writer,
     ):
-        for start in range(0, len(numbers), _WAVE):
-            for number in numbers[start : start + _WAVE]:
+        for start in range(0, len(numbers), _BATCH):
+            for number in numbers[start : start + _BATCH]:
                 author = Author(name_of(number))
                 author.now_ms = wall_ms()
                 partition = partition_of(author.key, DEFAULT_PARTITIONS)

@@ -2,7 +2,7 @@
 after their last change.
 
 The cache only names candidates. Each is checked against its log, and erased only if it and its
-inboxes are still as they were checked. The candidates of a partition share waves.
+inboxes are still as they were checked. The candidates of a partition share batches.
 
 Retention looks for due agents at least every five minutes, and works through a backlog without a
 pause. If it is killed, the compactor and the next instance complete its expiries. An audit record
@@ -45,7 +45,7 @@ from typing import NamedTuple
 
 from headwater.client import Client
 from headwater.client.internals import lifecycle_of
-from headwater.concurrency.waves import WAVE_SIZE, Staged
+from headwater.concurrency.staged import CALLS_PER_BATCH, Staged
 from headwater.config import Config
 from headwater.config.durations import format_duration
 from headwater.errors import (
@@ -75,10 +75,10 @@ log = logging.getLogger("headwater.retention")
 _CLAIM_TIMEOUT = timedelta(seconds=10)
 _LONGEST_S = 600.0
 """Then a round ends, and the next one follows the pass that is due."""
-_UNDER_WAY = 3 * WAVE_SIZE // 2
-"""With fewer places taken, the next wave begins: one computes while another waits for brokers."""
+_UNDER_WAY = 3 * CALLS_PER_BATCH // 2
+"""With fewer places taken, the next batch begins: one computes while another waits for brokers."""
 _PLACE_BYTES, _PLACES_OF_ATTACHED = 16 << 10, 2
-"""A wave holds its states in memory, so a large one takes several places."""
+"""A batch holds its states in memory, so a large one takes several places."""
 _LAST_WAIT_S = 5.0
 _CHECKS = 10
 """How often an agent that has to stay is checked again within its keep time."""
@@ -88,7 +88,7 @@ _MS = timedelta(milliseconds=1)
 
 
 class ExpiryCandidate(NamedTuple):
-    """An agent that may have been unused for ``keep``, and its ``places`` in a wave."""
+    """An agent that may have been unused for ``keep``, and its ``places`` in a batch."""
 
     agent_id: str
     keep: timedelta
@@ -161,7 +161,7 @@ class ExpiryRounds:
     def _list_attached(self, has_time: Callable[[], bool]) -> bool:
         """Note what agents have attached, which only their states say; whether all are known."""
         owners, are_known = self._cache.unlisted(), True
-        while batch := list(islice(owners, WAVE_SIZE)):
+        while batch := list(islice(owners, CALLS_PER_BATCH)):
             if not has_time():
                 return False
             for owner, attached in self._expirer.attached_to(batch):
@@ -174,7 +174,7 @@ class ExpiryRounds:
     def _candidates(
         self, now_ms: int, has_time: Callable[[], bool], *, with_idle: bool
     ) -> Iterator[ExpiryCandidate]:
-        """The oldest first, in portions that have about a wave for each partition."""
+        """The oldest first, in portions that have about a batch for each partition."""
         cache, config = self._cache, self._config
         count = len(cache.header.partitions)
         self._checked = set(range(count))
@@ -186,7 +186,7 @@ class ExpiryRounds:
                 return
             rows = chain([first], due)
             portion = ((p, name) for _, name, p in rows if p in own and name not in self._failed)
-            for part, name in sorted(islice(portion, WAVE_SIZE * len(own))):
+            for part, name in sorted(islice(portion, CALLS_PER_BATCH * len(own))):
                 agent = cache.agent(name.encode(), part)
                 places = _places(agent, cache.agent(inbox_id(name, count).encode(), part))
                 if agent.finished.get(name) and config.finished_keep:
@@ -207,7 +207,7 @@ class ExpiryRounds:
 
 
 class Expirer:
-    """Checks and erases agents in waves, by a client of its own. For one thread."""
+    """Checks and erases agents in batches, by a client of its own. For one thread."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
@@ -266,10 +266,10 @@ class Expirer:
         self._taken.clear()
         while True:
             has_room = sum(each.places for each in running.values()) < _UNDER_WAY and has_time()
-            if has_room and (wave := list(_next_wave(left))):
+            if has_room and (batch := list(_next_batch(left))):
                 life = self._connected()
-                calls = [self._deciding(life, each, now_ms) for each in wave]
-                for future, each in zip(life.context.waves.submit_all(calls), wave, strict=True):
+                calls = [self._deciding(life, each, now_ms) for each in batch]
+                for future, each in zip(life.context.batcher.submit_all(calls), batch, strict=True):
                     running[future] = each
                     future.add_done_callback(ended.put)
             elif running:
@@ -346,9 +346,9 @@ def _places(*states: Followed) -> int:
     return places
 
 
-def _next_wave(left: Iterator[ExpiryCandidate]) -> Iterator[ExpiryCandidate]:
+def _next_batch(left: Iterator[ExpiryCandidate]) -> Iterator[ExpiryCandidate]:
     places = 0
-    while places < WAVE_SIZE and (candidate := next(left, None)):
+    while places < CALLS_PER_BATCH and (candidate := next(left, None)):
         places += candidate.places
         yield candidate
 

@@ -44,8 +44,8 @@ class Holder:
     def hold(self, hold: Hold) -> None:
         """Write the snapshot of one checkpoint, and the record that refers to it.
 
-        Raises one of ``VERIFICATION_ERRORS``, :class:`Unprovable` or :class:`PointNotFound` if the state
-        cannot be recovered, or differs from the checkpoint's.
+        Raises one of ``VERIFICATION_ERRORS``, :class:`Unprovable` or :class:`PointNotFound` if the
+        state cannot be recovered, or differs from the checkpoint's.
         """
         marked = hold.checkpoint
         partition = self._recovery.partition_of(marked.agent_id)

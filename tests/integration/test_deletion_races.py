@@ -6,7 +6,7 @@ import pytest
 
 import headwater
 from headwater import AgentNotFound, PointNotFound, Unavailable
-from headwater.concurrency.waves import alone
+from headwater.concurrency.staged import alone
 from headwater.diagnostics import crash_points
 from headwater.lifecycle import delete
 from headwater.producer.ownership.claim import Takeover, same_session
@@ -130,12 +130,12 @@ def test_a_send_is_refused_if_the_claim_that_revived_its_agent_is_undone(
         owner._call_locked(lambda: alone(lifetime.writing_deletion(owner, erase=False)))
         return send(*arguments)
 
-    async def send_in_wave():
+    async def send_in_batch():
         sends = (headwater.AsyncClient(hw).send(name, number) for number in range(8))
         return await asyncio.gather(*sends, return_exceptions=True)
 
     def undo_after_sends(session):
-        assert set(map(type, asyncio.run(send_in_wave()))) == {AgentNotFound}
+        assert set(map(type, asyncio.run(send_in_batch()))) == {AgentNotFound}
         undo(session)
 
     monkeypatch.setattr(hw._context.claimer, "is_owned", lambda _: False)  # as after its lease

@@ -13,7 +13,7 @@ import headwater
 from consumers.retention import Retention, agent_expiry, app, job
 from consumers.retention.expiry_share import ExpiryShare
 from headwater.concurrency.clock import wall_ms
-from headwater.concurrency.waves import Waves
+from headwater.concurrency.staged import CallBatcher
 from headwater.errors import Unprovable
 from headwater.ext.langgraph import HeadwaterSaver
 from headwater.fleet.records import ProcessRole
@@ -194,7 +194,7 @@ def test_an_agent_is_not_overdue_before_a_round_could_check_it(config, monkeypat
     now_ms = wall_ms() + HOUR_MS
     monkeypatch.setattr("consumers.retention.expiry_share.wall_ms", lambda: now_ms)
     monkeypatch.setattr(agent_expiry, "is_shared", checked)
-    monkeypatch.setattr(agent_expiry, "WAVE_SIZE", 1)
+    monkeypatch.setattr(agent_expiry, "CALLS_PER_BATCH", 1)
     share, shares = ExpiryShare(config), iter([range(1)])
     share.partitions = lambda *_: next(shares, range(2))  # another instance stops
     with closing(Retention(config, 2, share=share)) as retention:
@@ -226,10 +226,12 @@ def test_long_passes_of_two_instances_complete(hw, config, monkeypatch):
 
 
 @pytest.mark.long
-def test_large_states_make_smaller_waves(hw, config, monkeypatch):
-    sizes, submit = [], Waves.submit_all
-    monkeypatch.setattr(agent_expiry, "WAVE_SIZE", 6)
-    monkeypatch.setattr(Waves, "submit_all", lambda w, c: sizes.append(len(c)) or submit(w, c))
+def test_large_states_make_smaller_batches(hw, config, monkeypatch):
+    sizes, submit = [], CallBatcher.submit_all
+    monkeypatch.setattr(agent_expiry, "CALLS_PER_BATCH", 6)
+    monkeypatch.setattr(
+        CallBatcher, "submit_all", lambda w, c: sizes.append(len(c)) or submit(w, c)
+    )
     config = config.with_(max_state_bytes=4 << 20)
     with headwater.connect(config) as large:
         write(large, "a", text=secrets.token_bytes(2 << 20))  # its snapshot has chunks

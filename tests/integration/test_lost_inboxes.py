@@ -50,7 +50,7 @@ def call(hw, name):
         hw.call(name, "new", key="new", timeout=0)
 
 
-async def in_wave(hw, name):
+async def in_batch(hw, name):
     client = headwater.AsyncClient(hw)
     await asyncio.gather(*(client.send(name, "new", key="new") for _ in range(8)))
 
@@ -68,7 +68,7 @@ WAYS = {
     "send": lambda hw, name: hw.send(name, "new"),
     "start": lambda hw, name: hw.send(name, "new", start="Desk"),
     "report": lambda hw, name: hw._inboxes.send(name, "new", unlimited=True, life=1),
-    "wave": lambda hw, name: asyncio.run(in_wave(hw, name)),
+    "batch": lambda hw, name: asyncio.run(in_batch(hw, name)),
     "call": call,
     "rivals": as_rivals,
 }

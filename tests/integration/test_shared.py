@@ -12,7 +12,7 @@ import pytest
 
 from headwater import Client, Config
 from headwater.concurrency.clock import wall_ms
-from headwater.concurrency.waves import alone
+from headwater.concurrency.staged import alone
 from headwater.ext._unclaimed import update
 from headwater.producer.consistency.barriers import Barriers
 from headwater.producer.messages.inbox_writer import InboxWriter

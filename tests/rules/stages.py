@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Any
 
 from headwater.client.internals import lifecycle_of
-from headwater.concurrency.waves import alone
+from headwater.concurrency.staged import alone
 from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError
 from headwater.fleet.records import RouteStatus
 from headwater.lifecycle.expire import expired_family

@@ -23,7 +23,7 @@ ROOT, CHILD, ATTACHED = MEMBERS = "case", "case/child", "case/attached"
 
 
 def expire_now(expirer, names, keep, *, is_hosted=True):
-    """The ids that one wave has erased."""
+    """The ids that one batch has erased."""
     candidates = [ExpiryCandidate(name, keep, is_hosted) for name in names]
     outcomes = expirer.expire(candidates, int(kernel.wall() * 1000))
     with suppress(RetryableError):  # it cannot connect, and the service would try again
@@ -79,8 +79,8 @@ class ExpiringWorld(World):
         """Without retention's cache, which names a candidate only after seconds."""
         expirer, rng = Expirer(self.config(name)), self.sim.rng
         while True:
-            wave = dict.fromkeys(rng.choices([ROOT, ROOT, *MEMBERS], k=rng.choice([1, 2, 4])))
-            for agent_id in expire_now(expirer, wave, timedelta(seconds=KEEP_S)):
+            batch = dict.fromkeys(rng.choices([ROOT, ROOT, *MEMBERS], k=rng.choice([1, 2, 4])))
+            for agent_id in expire_now(expirer, batch, timedelta(seconds=KEEP_S)):
                 self.say(name, f"has erased {agent_id}")
             self.sim.sleep(0.3 * self.sim.rnd())
 

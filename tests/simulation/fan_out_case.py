@@ -17,7 +17,7 @@ import threading
 from collections import Counter
 
 import headwater
-from headwater.concurrency.waves import WAVE_SIZE
+from headwater.concurrency.staged import CALLS_PER_BATCH
 from headwater.lifecycle.family.children import Children
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
@@ -59,7 +59,7 @@ def until(condition):
 
 class FanOutWorld(World):
     def config(self, *arguments, **options):
-        """The compactor leaves an outbox to its owner for a lease, which must outlast a wave."""
+        """The compactor leaves an outbox to its owner for a lease, which must outlast a batch."""
         return super().config(*arguments, **options).with_(lease="6s")
 
     def _populate(self):
@@ -76,7 +76,7 @@ class FanOutWorld(World):
             sim.process("node-again", run_node)
             until(lambda: hw.status("parent") == "waiting")
             assert len(list(hw.agents(kind="Child"))) == COUNT
-            assert sum(count > 1 for count in attempts.values()) <= WAVE_SIZE + 100
+            assert sum(count > 1 for count in attempts.values()) <= CALLS_PER_BATCH + 100
         self.sim.done = True
 
 

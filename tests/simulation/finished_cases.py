@@ -97,7 +97,7 @@ def exists(hw, name):
 
 
 def expire(*names, is_hosted=True, keep_s=KEEP_S):
-    """With an unused id, so that even one agent takes the path of a wave."""
+    """With an unused id, so that even one agent takes the path of a batch."""
     with closing(Expirer(world.config(f"retention-{world.count()}"))) as expirer:
         keep = timedelta(seconds=keep_s)
         return sorted(expire_now(expirer, [*names, "unused"], keep, is_hosted=is_hosted))
@@ -297,15 +297,15 @@ def unread_message_restarts_the_keep_time(hw):
     assert expire(names[0])
 
 
-def killed_wave_is_completed_within_the_keep_time(hw):
+def killed_batch_is_completed_within_the_keep_time(hw):
     """Its claims must not restart that time."""
     places = "session.after_claim", "expiry.before_note", "life.after_note", "delete.before_record"
     for place in (*places, "session.before_inbox_deleted"):
         families = [expired_family(hw) for _ in range(3)]
         sim.sleep(30)
-        wave = partial(expire, *(names[0] for names in families), keep_s=30)
-        interrupt(wave, place, sim.die)
-        wave()
+        batch = partial(expire, *(names[0] for names in families), keep_s=30)
+        interrupt(batch, place, sim.die)
+        batch()
         names = [name for each in families for name in each]
         names += [inbox_id(name, hw.partitions) for name in names]
         until(lambda names=names: not any(exists(hw, name) for name in names))
@@ -314,14 +314,14 @@ def killed_wave_is_completed_within_the_keep_time(hw):
         assert [n for n in names if f"agent:{n}" in erased] == [each[0] for each in families], place
 
 
-def wave_leaves_only_those_that_have_to_stay(hw):
+def batch_leaves_only_those_that_have_to_stay(hw):
     (root, child, _), spared, other = (expired_family(hw) for _ in range(3))
     hw.send("held", "first", start=Ticket)
     hw.result("held", timeout=30)
     with hw.agent("held"):
         sim.sleep(2 * KEEP_S)
-        wave = partial(expire, "held", root, child, spared[0], other[0])
-        interrupt(wave, "expiry.before_seal", stall)
+        batch = partial(expire, "held", root, child, spared[0], other[0])
+        interrupt(batch, "expiry.before_seal", stall)
         hw.send(spared[1], "plain")
         sim.sleep(6)
         assert not any(exists(hw, name) for name in [child, *other])

@@ -27,7 +27,7 @@ OTHER_MARGIN = 1.15
 """Any change of the code gives another schedule, and so other batches."""
 SEEDS = "1", "2", "3"
 """If the first schedule exceeds a budget, the median of all decides. A single one can be unlucky: a
-reader polls for a commit marker that the simulator delays, or a wave of starts is split in two."""
+reader polls for a commit marker that the simulator delays, or a batch of starts is split in two."""
 
 (_, *MEASURES), *ROWS = (
     [cell.strip() for cell in line.split("|")] for line in BUDGETS.strip("\n").splitlines()

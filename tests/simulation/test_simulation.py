@@ -50,12 +50,12 @@ def test_all_promises_hold_whatever_fails(mode: tuple[str, ...]) -> None:
             "redeliveries redelivery_of_an_old_plain_message_by_a_caller_that_dies "
             "redelivery_that_takes_the_run_of_a_later_message alerts_that_a_person_ends "
             "expiries unread_message_restarts_the_keep_time idle_agents "
-            "stalled_deletion_spares_a_successors_child wave_leaves_only_those_that_have_to_stay "
+            "stalled_deletion_spares_a_successors_child batch_leaves_only_those_that_have_to_stay "
             "deletion_that_is_reported_late_spares_a_successor",
             id="each kind",
         ),
         pytest.param("expiries_at_every_point", marks=pytest.mark.long),
-        pytest.param("killed_wave_is_completed_within_the_keep_time", marks=pytest.mark.long),
+        pytest.param("killed_batch_is_completed_within_the_keep_time", marks=pytest.mark.long),
         pytest.param("child_that_has_used_up_its_attempts", marks=pytest.mark.long),
         pytest.param("agent_that_is_done_by_its_status_alone", marks=pytest.mark.long),
     ],

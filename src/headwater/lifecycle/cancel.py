@@ -58,8 +58,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.staged import Staged, apart, in_batch, shared
 from headwater.concurrency.threads import ElasticThreads, detached
-from headwater.concurrency.waves import Staged, apart, in_wave, shared
 from headwater.config.levels import WEAK
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import AgentNotFound, AgentOwned, AuthenticationFailed, Unprovable
@@ -85,7 +85,7 @@ from headwater.log.messages.inboxes import inbox_id, run_requests
 from headwater.producer.ownership.claim import ClaimOutcome, release_command, same_session
 from headwater.producer.publish.staged_calls import reading_agent, reading_life
 from headwater.producer.sessions.current import current_agent
-from headwater.producer.sessions.lifetime import releasing, releasing_in_wave, undo_claim
+from headwater.producer.sessions.lifetime import releasing, releasing_in_batch, undo_claim
 from headwater.producer.sessions.session import Session
 from headwater.producer.steps.cycle import complete_step, reopen_if_asked, reopening_message_id
 from headwater.recovery import Recovered
@@ -277,7 +277,7 @@ class Cancellation:
         deadline_s, left_s, is_last = now_s() + self._timeout_s, self._timeout_s, False
         batch = [each for each in batch if each.agent_id not in self._ended]
         while batch:
-            checked = survey.in_waves(self._needs_claim, survey.read(batch)[0])
+            checked = survey.call_together(self._needs_claim, survey.read(batch)[0])
             if not (members := {each.agent_id: each for each, needs in checked if needs}):
                 return
             seen = {name: each.head for name, each in members.items()}
@@ -295,15 +295,15 @@ class Cancellation:
         self, members: Mapping[str, Recovered], seen: Mapping[str, Head], timeout_s: float
     ) -> dict[str, AgentOwned]:
         """End each agent as soon as it is free. Returns the errors of those that were not."""
-        waves, owned = self._context.waves, dict[str, AgentOwned]()
+        batcher, owned = self._context.batcher, dict[str, AgentOwned]()
         ending: dict[str, Future[None]] = {}
         claimed, rounds = deque[tuple[str, Staged[None]]](), list[Future[None]]()
-        # One wave at a time: many small ones would each read the lives and the parents.
+        # One batch at a time: many small ones would each read the lives and the parents.
         worker = ElasticThreads(1, "headwater-cancel")
 
         def end_claimed() -> None:
             calls = dict(claimed.popleft() for _ in range(len(claimed)))
-            ending.update(zip(calls, waves.together(calls.values()), strict=True))
+            ending.update(zip(calls, batcher.together(calls.values()), strict=True))
 
         try:
             with closing(claims := self._claims(members, seen, timeout_s)):
@@ -312,7 +312,7 @@ class Cancellation:
                     if taken.claim is not None:
                         session = Session(self._context, taken.who, taken.claim)
                         claimed.append((name, self._ending(session, seen[name].version)))
-                        if len(members) == 1 or not waves.has_threads:
+                        if len(members) == 1 or not batcher.has_threads:
                             end_claimed()
                         else:
                             rounds.append(worker.submit(copy_context().run, end_claimed))
@@ -369,7 +369,7 @@ class Cancellation:
             if (route := decided.result()) is not None:
                 yield from self._reporting(session)
                 yield from shared(self._derive_all, item=route)
-            yield from releasing_in_wave(session)
+            yield from releasing_in_batch(session)
         if spawns_of(session._document):
             yield from apart()
         self._settle(name, session.version, session._document)
@@ -388,7 +388,7 @@ class Cancellation:
             else self._deciding(session)
             for session, seen in claimed
         )
-        return self._context.waves.together(calls)
+        return self._context.batcher.together(calls)
 
     def _deciding(self, session: Session) -> Staged[Route | None]:
         """Returns the route of an agent that has ended."""
@@ -400,7 +400,7 @@ class Cancellation:
             return None
         with session.change(level=WEAK) as state:
             set_cancelled(state._recorder, self._note.reason, cleans_up=self._note.cleans_up)
-        yield from in_wave()
+        yield from in_batch()
         session.flush()
         crash_point("life.after_cancel")
         if _is_cleaning(session._document):
@@ -412,17 +412,17 @@ class Cancellation:
         return route_without_node(session.agent_id, kind, RouteStatus.DONE, session.epoch, *why)
 
     def _reporting(self, session: Session) -> Staged[None]:
-        """`complete_step`, with one record for the reports of a wave to one parent."""
+        """`complete_step`, with one record for the reports of a batch to one parent."""
         document, runtime = session._document, runtime_of(session._document)
         start, outcome = start_of(document), outcome_of(document)
         if start and start.parent and outcome and SPAWNED in runtime and REPORTED not in runtime:
             report = Report(session.agent_id, start.parent, start.topic, outcome)
             sending = report.sending(self._context, own_round(document), runtime[SPAWNED])
-            # In an inner wave, so that a report which leaves that stays in this one.
-            if (yield from shared(self._context.waves.together, item=sending)).result():
+            # In an inner batch, so that a report which leaves that stays in this one.
+            if (yield from shared(self._context.batcher.together, item=sending)).result():
                 with session.change(level=WEAK) as state:
                     set_runtime(state._recorder, REPORTED, True)
-                yield from in_wave()
+                yield from in_batch()
         complete_step(session)
 
     def _derive_all(self, routes: Sequence[Route]) -> Sequence[Route]:
@@ -471,7 +471,7 @@ class Cancellation:
             if start_of(document) is None:
                 yield from apart()
             return not self._has_returned_done(found)
-        if cancel_reason(document) is None and (yield from in_wave()):
+        if cancel_reason(document) is None and (yield from in_batch()):
             recovery = self._context.recovery
             name = inbox_id(found.agent_id, recovery.partitions)
             with suppress(Unprovable):  # logged below

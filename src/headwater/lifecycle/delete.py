@@ -4,7 +4,7 @@ Agents are stopped from the parent down, so that none spawns another, and each i
 belongings, so that any process finds what is left. A note before the first of these steps makes the
 compactor continue.
 
-The steps are staged calls, so that the expiries of a wave share their requests.
+The steps are staged calls, so that the expiries of a batch share their requests.
 
 Notes:
 - You can delete an agent whose state is damaged, but the call cannot find its children and attached
@@ -37,7 +37,7 @@ from datetime import timedelta
 from functools import partial
 
 from headwater.concurrency.clock import wall_ms
-from headwater.concurrency.waves import WAVE_SIZE, Staged, alone, apart, shared
+from headwater.concurrency.staged import CALLS_PER_BATCH, Staged, alone, apart, shared
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import AgentNotFound, AgentOwned, Conflict, UndecodableRecord, Unprovable
 from headwater.fleet.components import agent_component
@@ -66,7 +66,7 @@ from headwater.producer.publish.staged_calls import (
     reading_life,
 )
 from headwater.producer.sessions.context import Context
-from headwater.producer.sessions.lifetime import own, owning_in_wave, releasing, writing_deletion
+from headwater.producer.sessions.lifetime import own, owning_in_batch, releasing, writing_deletion
 from headwater.producer.sessions.restored import Restored
 from headwater.producer.sessions.session import Session
 from headwater.producer.steps.cycle import DeletedBySession
@@ -242,11 +242,11 @@ class _FamilyDeletion(ExitStack):
                 yield from path.pop().finish()
                 continue
             visits = [self._visit(owner, each, seen) for each in self._next_of(owner.belongings)]
-            path += filter(None, (yield from self._context.waves.gathering(visits)))
+            path += filter(None, (yield from self._context.batcher.gathering(visits)))
 
     def _next_of(self, left: deque[Belonging]) -> Iterable[Belonging]:
         """Take the belongings to delete together. Only an expiry knows that none is running."""
-        taken, most = [left.popleft()], WAVE_SIZE if self._how == Duty.EXPIRE else 1
+        taken, most = [left.popleft()], CALLS_PER_BATCH if self._how == Duty.EXPIRE else 1
         while left and len(taken) < most and left[0].relation is taken[0].relation:
             taken.append(left.popleft())
         return dict.fromkeys(taken)
@@ -271,7 +271,7 @@ class _FamilyDeletion(ExitStack):
         return None
 
     def _check(self, owner: _Stopped) -> None:
-        with self._checking:  # belongings that have left their wave are one caller to a session
+        with self._checking:  # belongings that have left their batch are one caller to a session
             owner.check()
 
     def _prevent_creation(self, owner: _Stopped, belonging: Belonging) -> Staged[None]:
@@ -507,7 +507,7 @@ class _FamilyDeletion(ExitStack):
         context, timeout_s = self._context, self._timeout.total_seconds()
         who = replace(same_session(found), request_id=request_id)
         stops, why = stops and context.directory._has_topic(), "it is being deleted"
-        if (session := (yield from owning_in_wave(context, who, found.version))) is not None:
+        if (session := (yield from owning_in_batch(context, who, found.version))) is not None:
             self.enter_context(releasing(session))
             if stops and (yield from self._may_run(session)):
                 yield from apart()

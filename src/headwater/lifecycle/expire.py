@@ -24,7 +24,7 @@ from contextlib import closing
 from typing import NamedTuple
 
 from headwater.concurrency.clock import wall_ms
-from headwater.concurrency.waves import Staged, apart, shared
+from headwater.concurrency.staged import Staged, apart, shared
 from headwater.diagnostics.crash_points import crash_point
 from headwater.fleet.records import RouteStatus
 from headwater.log.lifecycle.deletions import used_at
@@ -124,7 +124,7 @@ def _surveying(
     context: Context, root: Recovered, check: Callable[[FamilyMember], Staged[bool]] | None
 ) -> Staged[list[FamilyMember]]:
     """Read a family, one generation at a time; empty as soon as a member fails the ``check``."""
-    recovery, gathering = context.recovery, context.waves.gathering
+    recovery, gathering = context.recovery, context.batcher.gathering
 
     def reading(belonging: Belonging, owner: FamilyMember) -> Staged[FamilyMember | None]:
         found = yield from reading_agent(recovery, belonging.agent_id)
@@ -184,7 +184,7 @@ def decide_expiry(
     is_alone = not any(belongings_of(root.agent_id, root.agent.document))
     seal = ExpirySeal(root=root.agent_id, epoch=epoch, version=root.version if is_alone else None)
     sealing = [_seal_inbox(context, member, seal) for member in family]
-    if not all((yield from context.waves.gathering(sealing))):
+    if not all((yield from context.batcher.gathering(sealing))):
         return None
     crash_point("expiry.before_note")
     note = DeletionNote(version=root.version, epoch=epoch, how=Duty.EXPIRE, seal=seal)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any
 
-from headwater.concurrency.waves import Staged
+from headwater.concurrency.staged import Staged
 from headwater.lifecycle.repeated_starts import Upgrade
 from headwater.recovery import Recovered
 from headwater.state.model import Document

@@ -29,8 +29,8 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from headwater.concurrency.staged import Staged, alone, apart, shared
 from headwater.concurrency.threads import check_cancelled
-from headwater.concurrency.waves import Staged, alone, apart, shared
 from headwater.config import Config
 from headwater.config.levels import EVENTUAL
 from headwater.diagnostics.crash_points import crash_point

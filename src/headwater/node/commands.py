@@ -11,7 +11,7 @@ from hashlib import sha256
 from typing import Any
 
 from headwater.concurrency.clock import suspended_clock
-from headwater.concurrency.waves import Staged, alone, apart
+from headwater.concurrency.staged import Staged, alone, apart
 from headwater.diagnostics.text import clean_text
 from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError, SessionClosed, Unprovable
 from headwater.fleet.commands import EPOCHS, cause_of, epochs_of, new_command
@@ -347,7 +347,7 @@ class CommandExecutor:
             if grace_s:
                 self._each(slots, reply, lambda slot: alone(releasing(slot, until_s)))
                 return
-            for outcome in host.life.context.waves.together(releasing(s, until_s) for s in slots):
+            for outcome in host.life.context.batcher.together(releasing(s, until_s) for s in slots):
                 reply.add(outcome.result())
 
         # All are held first, or each would hand its place or its thread to the next.

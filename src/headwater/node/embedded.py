@@ -26,8 +26,8 @@ from headwater.client.green_threads import check_real_threads
 from headwater.client.internals import use_migrations
 from headwater.client.lifetime import before_executors_stop, close_within, never_free
 from headwater.concurrency.loops import LoopThreads
+from headwater.concurrency.staged import Staged
 from headwater.concurrency.threads import close_in_thread, in_session_thread
-from headwater.concurrency.waves import Staged
 from headwater.config import Config, Settings
 from headwater.config.convert import DurationLike, as_address, as_count, as_duration
 from headwater.diagnostics.text import install_hint, keep_loggers_enabled

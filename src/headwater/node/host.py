@@ -19,7 +19,7 @@ from headwater.client import Client
 from headwater.client.aio import AsyncSession
 from headwater.client.internals import claim_many, lifecycle_of
 from headwater.concurrency.clock import suspended_clock, wall_ms
-from headwater.concurrency.waves import Staged, alone, apart
+from headwater.concurrency.staged import Staged, alone, apart
 from headwater.diagnostics.text import Content
 from headwater.errors import (
     AgentOwned,
@@ -445,7 +445,7 @@ class AgentHost:
         reason: str,
         cause: Cause | None = PERSON,
     ) -> Staged[None]:
-        """:meth:`release` as a call of a wave."""
+        """:meth:`release` as a call of a batch."""
         if (grace_s and (slot.stepping or slot.claiming or not slot.held)) or status not in (
             None,
             slot.noted,
@@ -685,8 +685,8 @@ class AgentHost:
         it.
         """
         slot.end_as(status)
-        if status is slot.noted and (waves := self.life.context.waves).has_threads:
-            Context().run(waves.submit, self._ending(slot, status))  # not as the step's call
+        if status is slot.noted and (batcher := self.life.context.batcher).has_threads:
+            Context().run(batcher.submit, self._ending(slot, status))  # not as the step's call
         else:
             self._release_by_task(slot, status)
 

@@ -12,8 +12,8 @@ from msgspec import structs
 
 from headwater.client import Client
 from headwater.client.watches import Watch
+from headwater.concurrency.staged import CallBatcher, alone
 from headwater.concurrency.threads import stepped
-from headwater.concurrency.waves import Waves, alone
 from headwater.config.convert import DurationLike
 from headwater.errors import ConfigError, SessionClosed
 from headwater.fleet.nodes import NodeProcess
@@ -98,7 +98,7 @@ class MemoryClient(Client):
             now_ms=lambda: cluster.now_ms,
             monotonic=process.now_s,
             outcomes=MemoryOutcomes(fleet),
-            waves=Waves(has_threads=False),
+            batcher=CallBatcher(has_threads=False),
             has_broker=False,
         )
         publisher: Any = _ReportingPublisher(process)

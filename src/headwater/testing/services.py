@@ -11,7 +11,7 @@ from functools import cached_property, partial
 from itertools import filterfalse
 
 from headwater.client.internals import lifecycle_of
-from headwater.concurrency.waves import alone
+from headwater.concurrency.staged import alone
 from headwater.errors import AgentOwned, Conflict
 from headwater.lifecycle.expire import expired_family, is_shared
 from headwater.lifecycle.lifecycle import Lifecycle

@@ -66,8 +66,8 @@ def read_origin(data: bytes) -> SnapshotOrigin | None:
 class OldSnapshots:
     """Reads snapshots with current values and state hashes, but their old chain hashes and offsets.
 
-    ``fetch`` gives access to a partition. Each method raises one of ``VERIFICATION_ERRORS`` unless the
-    result matches the stored checksums and state hashes.
+    ``fetch`` gives access to a partition. Each method raises one of ``VERIFICATION_ERRORS`` unless
+    the result matches the stored checksums and state hashes.
     """
 
     def __init__(self, fetch: Callable[[int], Fetch]) -> None:

@@ -25,7 +25,7 @@ from headwater.client import Client
 from headwater.client.internals import lifecycle_of
 from headwater.concurrency.clock import back_off, jittered
 from headwater.concurrency.loops import LoopThreads, Restart
-from headwater.concurrency.waves import WAVE_SIZE
+from headwater.concurrency.staged import CALLS_PER_BATCH
 from headwater.config import Config
 from headwater.diagnostics.text import Throttle
 from headwater.errors import HeadwaterError
@@ -270,7 +270,7 @@ class Reconciler:
         changed = len(self._suspects)
         for accumulator in self._accumulators.values():
             changed += len(accumulator.lives.changed)
-        self._grace_s += _GRACE_OF_CALL_S * min(changed, WAVE_SIZE)
+        self._grace_s += _GRACE_OF_CALL_S * min(changed, CALLS_PER_BATCH)
 
     def _follow_accumulators(self, now_s: float) -> None:
         """Notice takeovers, and make a suspect of each agent whose life entry has changed."""

@@ -14,7 +14,7 @@ import pytest
 import headwater
 from headwater import AsyncClient, Done, HostedAgent, Wait
 from headwater.client.watches import Watch
-from headwater.concurrency.waves import alone
+from headwater.concurrency.staged import alone
 from headwater.fleet.records import RouteStatus
 from headwater.fleet.routes.derivation import route_without_node
 from headwater.lifecycle.messages import calls
@@ -366,14 +366,14 @@ def test_the_timeout_of_a_call_covers_requests_that_hang(
 
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_call_that_times_out_behind_others_is_never_sent(hw, monkeypatch, is_async):
-    name, waves, queued = started(hw, Silent), hw._context.waves, []
+    name, batcher, queued = started(hw, Silent), hw._context.batcher, []
 
     def queue(call):
         queued.append(call)
         return Future()
 
     with monkeypatch.context() as patch, pytest.raises(headwater.Unavailable, match="nothing"):
-        patch.setattr(waves, "submit", queue)
+        patch.setattr(batcher, "submit", queue)
         (awaiting if is_async else blocking)(hw, "call", name, 1, timeout=0.5)
     for call in queued:
         alone(call)

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from headwater.concurrency.waves import Staged, alone
+from headwater.concurrency.staged import Staged, alone
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import AgentNotFound, HeadwaterError, TooLarge, Unprovable
 from headwater.log.messages.inboxes import has_key, inbox_id
@@ -74,7 +74,7 @@ class Report(NamedTuple):
         return alone(self.sending(context, round_, parent_version))
 
     def sending(self, context: Context, round_: int, parent_version: int | None) -> Staged[bool]:
-        """:meth:`send` as a call of a wave."""
+        """:meth:`send` as a call of a batch."""
 
         def deliver(value: object, error: str | None) -> Staged[int]:
             payload = Stored({"agent_id": self.child, "value": value, "error": error})

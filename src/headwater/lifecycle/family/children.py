@@ -38,7 +38,7 @@ from functools import cache, partial
 from itertools import islice
 from typing import Protocol
 
-from headwater.concurrency.waves import WAVE_SIZE, Staged, apart
+from headwater.concurrency.staged import CALLS_PER_BATCH, Staged, apart
 from headwater.diagnostics.tracing import continuing
 from headwater.errors import AgentExists, AgentNotFound, TooLarge
 from headwater.lifecycle.family.child_reports import Report, outcome_for, send_owed_reports
@@ -107,8 +107,8 @@ class Children:
         """
         is_alive = cache(partial(self._context().lives.has_version, parent))
         calls = (self._starting(parent, version, *each, is_alive) for each in spawns.items())
-        while wave := list(islice(calls, WAVE_SIZE)):
-            for outcome in self._context().waves.together(wave):
+        while batch := list(islice(calls, CALLS_PER_BATCH)):
+            for outcome in self._context().batcher.together(batch):
                 outcome.result()
 
     def _starting(

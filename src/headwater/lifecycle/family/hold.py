@@ -11,8 +11,8 @@ from datetime import timedelta
 from typing import NamedTuple, TypeVar
 
 from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.staged import Staged, apart
 from headwater.concurrency.threads import check_cancelled, pause
-from headwater.concurrency.waves import Staged, apart
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import AgentOwned, AuthenticationFailed, HeadwaterError, TerminalError
 from headwater.fleet.commands import CommandClient
@@ -78,7 +78,7 @@ class FamilySurvey:
                 for head in (each for each in absent if each.agent_id in spawned):
                     self.heads[head.agent_id] = head
                     self._mark(head.agent_id, spawned[head.agent_id])
-                for each, has_work in self.in_waves(self._has_work, found):
+                for each, has_work in self.call_together(self._has_work, found):
                     children += self._take(each, has_work=has_work)
                     spawns = spawns_of(each.agent.document).items()
                     spawned |= {name: spawn.start["kind"] for name, spawn in spawns}
@@ -148,11 +148,11 @@ class FamilySurvey:
         except HeadwaterError as error:
             return [Failed(agent_id=name, error=error)]
 
-    def in_waves(
+    def call_together(
         self, call: Callable[[Recovered], Staged[R]], members: Sequence[Recovered]
     ) -> Iterator[tuple[Recovered, R]]:
         """Call it for several members at once. Leaves out those for which it fails."""
-        outcomes = self._context.waves.together(map(call, members))
+        outcomes = self._context.batcher.together(map(call, members))
         for each, outcome in zip(members, outcomes, strict=True):
             if (error := outcome.exception()) is None:
                 yield each, outcome.result()
@@ -193,7 +193,7 @@ class FamilyHold:
             self._ends |= self._context.directory.derive(records)
             crash_point("cancel.after_hold")
             # The node of a Harness shares the caller's table of routes.
-            if len(self._held) > 1 and self._context.waves.has_threads:
+            if len(self._held) > 1 and self._context.batcher.has_threads:
                 self._await_nodes(survey.kinds)
                 survey.refresh()
 
@@ -295,6 +295,6 @@ def batches[T](items: Sequence[T]) -> Iterable[Sequence[T]]:
 
 
 def beside[R](call: Callable[[], R]) -> Staged[R]:
-    """A blocking call as a call of a wave."""
+    """A blocking call as a call of a batch."""
     yield from apart()
     return call()

@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from headwater.concurrency.waves import Staged, apart
+from headwater.concurrency.staged import Staged, apart
 from headwater.errors import AnswerRefused, UndecodableRecord, Unprovable
 from headwater.lifecycle.queries.confirmation import confirmed
 from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, situation_in

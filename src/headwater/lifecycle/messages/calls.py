@@ -45,8 +45,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
+from headwater.concurrency.staged import Staged, alone, apart
 from headwater.concurrency.threads import ElasticThreads, call_within, task_within
-from headwater.concurrency.waves import Staged, alone, apart
 from headwater.errors import (
     AgentFailed,
     AgentNotFound,
@@ -207,21 +207,23 @@ class AgentCall:
     def _send(self, sending: Staged[None]) -> None:
         if self.timeout_s == math.inf:
             alone(sending)
-        elif sent := call_within(self._left_s(), partial(self._context.waves.submit, sending)):
+        elif sent := call_within(self._left_s(), partial(self._context.batcher.submit, sending)):
             sent.result()
         else:
             raise self._unconfirmed()
 
     async def wait_async(self) -> Any:
         """:meth:`wait`, which holds no thread. Concurrent calls share their requests."""
-        waves = self._context.waves
+        batcher = self._context.batcher
         if self.end is None:
             asking = asking_end(self._context.recovery, self.agent_id)
-            self.end = await self._in_time(waves.of_reads.join(asking, "call"), self._unsent)
+            self.end = await self._in_time(batcher.of_reads.join(asking, "call"), self._unsent)
         with self._waiting(), self.served() as reader:
             while self.outcome is None:
                 if self.may_send():
-                    await self._in_time(waves.join(self.sending(reader), "send"), self._unconfirmed)
+                    await self._in_time(
+                        batcher.join(self.sending(reader), "send"), self._unconfirmed
+                    )
                 elif not await self.wake.wait_async(self._pause_s()):
                     self._check(reader)
             return self.value()
@@ -354,7 +356,7 @@ class ReplyReader(FollowedAgent):
 
     def __init__(self, owner: AgentCalls, agent_id: str) -> None:
         self._owner, self._context = owner, owner.life.context
-        self._has_threads = self._context.waves.has_threads
+        self._has_threads = self._context.batcher.has_threads
         notify = self.read_soon if self._has_threads else None
         super().__init__(owner.life.recovery, agent_id, notify)
         self.calls: dict[AgentCall, None] = {}

@@ -14,8 +14,8 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from headwater.concurrency.staged import Staged, alone, apart
 from headwater.concurrency.threads import WakeUp
-from headwater.concurrency.waves import Staged, alone, apart
 from headwater.config.levels import EVENTUAL
 from headwater.diagnostics.crash_points import crash_point
 from headwater.diagnostics.tracing import continuing

@@ -14,8 +14,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from headwater.concurrency.staged import Staged, apart
 from headwater.concurrency.threads import in_thread, pause
-from headwater.concurrency.waves import Staged, apart
 from headwater.diagnostics.text import Content, utc
 from headwater.errors import (
     AgentFailed,
@@ -130,7 +130,7 @@ class ResultWatch(FollowedAgent):
         """:meth:`wait`, which holds no thread while nothing happens."""
         wake = self._new_wait()
         with closing(self), wake.lasting():
-            done = await self._context.waves.of_reads.join(self._beginning(), "result")
+            done = await self._context.batcher.of_reads.join(self._beginning(), "result")
             while done is None:
                 if self._records > _UNPACED:
                     await asyncio.sleep(_PACE_S)

@@ -214,7 +214,8 @@ def verify_records(records: Sequence[bytes], entry: IndexEntry) -> tuple[FoldedA
     the ``created_at`` of the last record.
 
     If the records have another form or fail a check, this returns None, or raises one of
-    ``VERIFICATION_ERRORS``, LookupError or ValueError. Call ``verify_chain`` then, to learn the reason.
+    ``VERIFICATION_ERRORS``, LookupError or ValueError. Call ``verify_chain`` then, to learn the
+    reason.
     """
     agent = None
     chain_hash = b""

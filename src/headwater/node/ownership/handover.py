@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from headwater.concurrency.clock import suspended_clock, wall_ms
-from headwater.concurrency.waves import Staged
+from headwater.concurrency.staged import Staged
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.fleet.commands import AgentReplies, CommandClient
@@ -235,7 +235,7 @@ class Handover:
                 released.append(slot)
 
         def release_all() -> None:
-            for outcome in self._host.life.context.waves.together(map(releasing, slots)):
+            for outcome in self._host.life.context.batcher.together(map(releasing, slots)):
                 outcome.result()
 
         self._tasks.run_all([release_all], min(transfer.grace_s + _REPLY_S, transfer.remaining_s))

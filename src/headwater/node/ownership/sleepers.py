@@ -16,7 +16,7 @@ import math
 import threading
 from collections.abc import Callable, Iterable
 
-from headwater.concurrency.waves import Staged
+from headwater.concurrency.staged import Staged
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import AgentMode, NodeMode, ProcessRole
 from headwater.kafka.health.round_trips import round_trips_of
@@ -140,7 +140,7 @@ def return_to_queue(host: AgentHost, slots: Iterable[AgentSlot]) -> None:
             runs.append(run)
     if runs:
         host.outbox.flush()
-        host.life.context.waves.together([_releasing(run) for run in runs])
+        host.life.context.batcher.together([_releasing(run) for run in runs])
 
 
 def _releasing(run: AgentRun) -> Staged[None]:
@@ -152,7 +152,7 @@ def _releasing(run: AgentRun) -> Staged[None]:
 
 def put_to_sleep(host: AgentHost, *slots: AgentSlot) -> None:
     """If a note is lost or void, the reconciler routes the agent again."""
-    for outcome in host.life.context.waves.together(_sleeping(host, slot) for slot in slots):
+    for outcome in host.life.context.batcher.together(_sleeping(host, slot) for slot in slots):
         if (error := outcome.exception()) is not None:
             log.error("an agent was not put to sleep", exc_info=error)
 

@@ -60,7 +60,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from headwater.concurrency.clock import back_off, jittered, suspended_clock, wall_ms
-from headwater.concurrency.waves import WAVE_SIZE, Staged
+from headwater.concurrency.staged import CALLS_PER_BATCH, Staged
 from headwater.diagnostics.crash_points import crash_point
 from headwater.diagnostics.text import Content, error_text
 from headwater.errors import HeadwaterError, InboxFull
@@ -297,15 +297,15 @@ class SourceIntake:
     # Delivering.
 
     def _deliver(self, until_s: float, stop: threading.Event) -> None:
-        due, waves = list(self._due_agents()), self._host.life.context.waves
+        due, batcher = list(self._due_agents()), self._host.life.context.batcher
         del due[self._admit(len(due), self) :]
         while due and suspended_clock() < until_s and self._is_running(stop):
-            wave, due = due[:WAVE_SIZE], due[WAVE_SIZE:]
+            batch, due = due[:CALLS_PER_BATCH], due[CALLS_PER_BATCH:]
             # A request is for one partition. But a queue has to keep the order of the records.
             if self.kind.name not in self._host.places.queues:
-                wave.sort(key=self._host.life.recovery.partition_of)
+                batch.sort(key=self._host.life.recovery.partition_of)
             for agent_id, outcome in zip(
-                wave, waves.together(map(self._delivering, wave)), strict=True
+                batch, batcher.together(map(self._delivering, batch)), strict=True
             ):
                 self._settle(agent_id, outcome.result())
 

@@ -35,8 +35,8 @@ from hashlib import sha256
 from typing import Literal
 
 from headwater.concurrency.clock import back_off
+from headwater.concurrency.staged import CALLS_PER_BATCH, Staged
 from headwater.concurrency.threads import pause
-from headwater.concurrency.waves import WAVE_SIZE, Staged
 from headwater.diagnostics.crash_points import crash_point
 from headwater.diagnostics.text import error_text
 from headwater.errors import HeadwaterError, RetryableError
@@ -188,8 +188,8 @@ class LetterRedelivery:
             queues, idle_rounds, moved_s = self._queues(), 0, time.monotonic()
             while queues:
                 idle_rounds += 1
-                for at in range(0, len(queues), WAVE_SIZE):
-                    if notes := self._deliver_wave(queues[at : at + WAVE_SIZE]):
+                for at in range(0, len(queues), CALLS_PER_BATCH):
+                    if notes := self._deliver_batch(queues[at : at + CALLS_PER_BATCH]):
                         crash_point("redelivery.before_outcome")
                         self._write(writer, notes)
                         idle_rounds, moved_s = 0, time.monotonic()
@@ -250,10 +250,10 @@ class LetterRedelivery:
                 queue.append((note, attempt, attempt.mapped))
         return list(queues.values())
 
-    def _deliver_wave(self, queues: Sequence[_Queue]) -> list[LetterNote]:
+    def _deliver_batch(self, queues: Sequence[_Queue]) -> list[LetterNote]:
         """Leaves in each queue what is worth another try, and returns the outcomes of the rest."""
         notes: list[LetterNote] = []
-        outcomes = self._context.waves.together(map(self._delivering, queues))
+        outcomes = self._context.batcher.together(map(self._delivering, queues))
         for queue, outcome in zip(queues, outcomes, strict=True):
             count, reason, may_pass = 0, "its agent's inbox is full", True
             try:

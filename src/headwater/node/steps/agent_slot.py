@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from headwater.concurrency.clock import Clock, back_off, suspended_clock, wall_ms
-from headwater.concurrency.waves import Staged, apart
+from headwater.concurrency.staged import Staged, apart
 from headwater.diagnostics.text import clean_text
 from headwater.errors import SessionClosed
 from headwater.fleet.records import AgentMode, Route, RouteStatus

@@ -14,8 +14,8 @@ from functools import partial
 from typing import NamedTuple
 
 from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.staged import Staged, in_batch
 from headwater.concurrency.threads import together
-from headwater.concurrency.waves import Staged, in_wave
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import (
     AgentCancelled,
@@ -347,14 +347,14 @@ class InboxWriter(GroupCommit[_Parcel]):
         """Store a parcel. ``agent_version`` is 0 if the caller does not know it.
 
         In a batch of staged calls, the reads come first, so that the calls share requests. Each
-        `in_wave` lets the other calls catch up, and shows whether a read has moved this call out of
-        the batch.
+        `in_batch` lets the other calls catch up, and shows whether a read has moved this call out
+        of the batch.
         """
         recovery, inbox = self._context.recovery, self._inbox
         glanced = None
         # Reports of children have no limits, and come many at once. Only their leader reads the
         # inbox.
-        if (yield from in_wave()) and parcel.limits is not None and not inbox.is_loaded:
+        if (yield from in_batch()) and parcel.limits is not None and not inbox.is_loaded:
             glanced = yield from reading_recent_agent(
                 recovery, inbox.head.agent_id, inbox.next_offset
             )
@@ -363,9 +363,9 @@ class InboxWriter(GroupCommit[_Parcel]):
                     agent = yield from reading_recent_agent(recovery, self._agent_id)
                     self.note_agent(agent.agent.document)
         newest = glanced or inbox
-        if (yield from in_wave()) and parcel.needs_reader:
+        if (yield from in_batch()) and parcel.needs_reader:
             agent_version = yield from self._reading_life(newest.next_offset)
-        if not (yield from in_wave()):
+        if not (yield from in_batch()):
             receipt: InboxReceipt = self._write_all([parcel])[0]
             return receipt
         # The first record of an inbox stores its agent's version.
@@ -814,7 +814,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         """
         deadline_s = time.monotonic() + self._timeout_s
         context, name = self._context, self._inbox.head.agent_id
-        if (yield from in_wave()):
+        if (yield from in_batch()):
             recovered = yield from reading_agent_after_barrier(context, name)
             self._inbox.load(recovered)
         else:

@@ -48,7 +48,7 @@ from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from headwater.concurrency.loops import LoopThreads, Restart, as_headwater_error
-from headwater.concurrency.waves import Staged, alone
+from headwater.concurrency.staged import Staged, alone
 from headwater.config import Config
 from headwater.diagnostics.tracing import current_traceparent
 from headwater.errors import ConfigError, HeadwaterError, TerminalError, TooLarge, Unprovable

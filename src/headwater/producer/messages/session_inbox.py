@@ -10,8 +10,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Protocol
 
+from headwater.concurrency.staged import Staged
 from headwater.concurrency.threads import in_session_thread
-from headwater.concurrency.waves import Staged
 from headwater.errors import HeadwaterError
 from headwater.log.fold import Head
 from headwater.log.messages.inboxes import InboxLimits, InboxReceipt, Letter

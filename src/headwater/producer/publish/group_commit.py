@@ -18,8 +18,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from headwater.concurrency.clock import back_off
+from headwater.concurrency.staged import Staged, apart, in_batch
 from headwater.concurrency.threads import check_cancelled, pause
-from headwater.concurrency.waves import Staged, apart, in_wave
 from headwater.errors import HeadwaterError
 from headwater.producer.publish.rival_queue import RivalQueue
 
@@ -196,7 +196,7 @@ class GroupCommit[W](ABC):
         own = [queued]
         try:
             self._enqueue(own, None)
-            yield from in_wave()
+            yield from in_batch()
             yield from ahead(partial(self._lead_if_free, own))
             if not queued.done:
                 yield from apart()

@@ -1,6 +1,6 @@
 """Reads and waits as staged calls, so that the calls of a batch share their requests.
 
-See :mod:`headwater.concurrency.waves`. Most reads here have the same shape: in a batch, they try a
+See :mod:`headwater.concurrency.staged`. Most reads here have the same shape: in a batch, they try a
 shared read. If that gives no answer, they leave the batch and make the ordinary blocking call.
 """
 
@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from headwater.concurrency.waves import Staged, apart, in_wave, shared
+from headwater.concurrency.staged import Staged, apart, in_batch, shared
 from headwater.errors import HeadwaterError, RetryableError, TerminalError
 from headwater.fleet.records import AuditRecord
 from headwater.kafka.health.round_trips import RoundTrips, round_trips_of
@@ -36,11 +36,11 @@ def reading_recent_agent(recovery: Recovery, agent_id: str, until: int = 0) -> S
 
     The result may lack the newest records; see :meth:`Recovery.recover_recent`.
     """
-    if (yield from in_wave()):
+    if (yield from in_batch()):
         partition = recovery.partition_of(agent_id)
         recent = recovery.recover_recent(agent_id, until, reads_snapshots=False)
         if recent:
-            yield from in_wave()  # keeps step with the calls that read
+            yield from in_batch()  # keeps step with the calls that read
             return recent
         result = yield from shared(_read_agents, recovery, partition, item=agent_id)
         if isinstance(result, Recovered):
@@ -51,7 +51,7 @@ def reading_recent_agent(recovery: Recovery, agent_id: str, until: int = 0) -> S
 
 def reading_agent(recovery: Recovery, agent_id: str, until: int | None = None) -> Staged[Recovered]:
     """Read an agent, as :meth:`Recovery.recover_or_empty` does. A batch may read past ``until``."""
-    if (yield from in_wave()):
+    if (yield from in_batch()):
         partition = recovery.partition_of(agent_id)
         result = yield from shared(_read_agents, recovery, partition, item=agent_id)
         if isinstance(result, Recovered) and result.next_offset >= (until or 0):
@@ -76,7 +76,7 @@ def _true_ends(context: Context, partitions: Sequence[int]) -> list[int]:
 
 def reading_life(recovery: Recovery, agent_id: str) -> Staged[tuple[Head, LifeEntry]]:
     """Read an agent's head and the entry of its life, as :func:`read_head_and_life` does."""
-    if (yield from in_wave()):
+    if (yield from in_batch()):
         partition = recovery.partition_of(agent_id)
         head_and_life = yield from shared(_read_lives, recovery, partition, item=agent_id)
         if head_and_life is not None:
@@ -97,7 +97,7 @@ def reading_deletion(
     recovery: Recovery, agent_id: str, *, erasing: bool = False
 ) -> Staged[Deletion | None]:
     """Read an agent's last deletion, as :meth:`Deletions.last` does."""
-    if (yield from in_wave()):
+    if (yield from in_batch()):
         partition = recovery.partition_of(agent_id)
         # The error may concern another agent of the batch, or be due to an old index.
         with suppress(TerminalError):
@@ -112,7 +112,7 @@ def seeing_admitted(context: Context, agent_id: str, sent: PendingRecord | None)
 
     If it does not, the call leaves the batch, and has to read the record back itself.
     """
-    if sent is not None and (yield from in_wave()):
+    if sent is not None and (yield from in_batch()):
         yield from awaiting_report(context, sent)
         head, _ = yield from reading_life(context.recovery, agent_id)
         if head.hash == sent.hash:
@@ -174,7 +174,7 @@ def awaiting_report(context: Context, sent: PendingRecord) -> Staged[None]:
     If that is late or fails, the call leaves the batch, so that one partition does not hold up the
     others.
     """
-    if (yield from in_wave()):
+    if (yield from in_batch()):
         trips = round_trips_of(context.config)
         with suppress(HeadwaterError):  # the caller's own wait says what that means for the record
             yield from shared(_await_all, context.publisher, trips, item=sent)

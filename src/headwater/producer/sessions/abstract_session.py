@@ -460,7 +460,7 @@ class AbstractSession(WorkingCopy, ABC):
         version, outbox = self._call_locked(self._settled_outbox)
         lives = self._context.lives
         remaining = iter(outbox.items())
-        while batch := dict(islice(remaining, self._context.waves.size)):
+        while batch := dict(islice(remaining, self._context.batcher.size)):
             with self._outside_deadline():
                 self._check_blocked()
                 crash_point("spawn.before_start")

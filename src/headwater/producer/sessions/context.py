@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from headwater.concurrency.clock import wall_ms
-from headwater.concurrency.waves import Waves
+from headwater.concurrency.staged import CallBatcher
 from headwater.config import Config
 from headwater.fleet.routes.directory import AgentDirectory
 from headwater.producer.consistency.causality import Causality
@@ -76,7 +76,7 @@ class Context:
     """The clock of timeouts. A Harness replaces it, too."""
     outcomes: LocalOutcomes = field(default_factory=LocalOutcomes)
     causality: Causality = field(default_factory=Causality)
-    waves: Waves = field(default_factory=Waves)
+    batcher: CallBatcher = field(default_factory=CallBatcher)
     has_broker: bool = True
     """False in a Harness, which therefore has no broker's clock to compare with."""
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 
+from headwater.concurrency.staged import Staged, alone, apart, in_batch, shared
 from headwater.concurrency.threads import current_caller
-from headwater.concurrency.waves import Staged, alone, apart, in_wave, shared
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import AgentNotFound, AgentOwned, AuthenticationFailed, HeadwaterError
 from headwater.log.fold import Head
@@ -107,13 +107,13 @@ def _ask_for_release(context: Context, head: Head) -> None:
         context.claimer.ask_for_release(*owner)
 
 
-def owning_in_wave(context: Context, who: Claimant, seen: int) -> Staged[Session | None]:
+def owning_in_batch(context: Context, who: Claimant, seen: int) -> Staged[Session | None]:
     """:func:`own` as a staged call, for an agent that is free.
 
     Returns None if it did not claim the agent. The call is then outside of any batch, so that it
     may block in :func:`own`.
     """
-    if not (yield from in_wave()):
+    if not (yield from in_batch()):
         return None
     recovered = yield from reading_agent(context.recovery, who.agent_id)
     outcome = yield from shared(_claim_free_agents, context, item=(who, recovered))
@@ -191,7 +191,7 @@ def writing_deletion(session: Session, erase: bool, *, with_owner: bool = False)
         session._who = replace(session._who, request_id=WITH_OWNER)
     session._encoder = context.claimer.encoder(session._who, session.epoch, session._claim.nonce)
     sent = None
-    if (yield from in_wave()) and not session._cannot_send():
+    if (yield from in_batch()) and not session._cannot_send():
         sent = session._dispatch("DELETE", patch, block=True)
         yield from awaiting_report(context, sent)
         if not sent.settled:  # _finish will block
@@ -231,9 +231,9 @@ def releasing[AnySession: (Session, UnclaimedSession, Session | UnclaimedSession
         session.release_soon()  # in case an exception, as from a signal, ended the release early
 
 
-def releasing_in_wave(session: Session) -> Staged[None]:
+def releasing_in_batch(session: Session) -> Staged[None]:
     """:meth:`Session.release` as a staged call."""
-    if not (yield from in_wave()):
+    if not (yield from in_batch()):
         session.release()
         return
     guard = session._mutex()

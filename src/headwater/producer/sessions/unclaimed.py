@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import NoReturn
 from weakref import proxy
 
+from headwater.concurrency.staged import Staged, in_batch
 from headwater.concurrency.threads import Caller, current_caller
-from headwater.concurrency.waves import Staged, in_wave
 from headwater.config.convert import LevelLike
 from headwater.config.levels import EVENTUAL, WEAK, Level
 from headwater.diagnostics.tracing import span
@@ -296,7 +296,7 @@ class UnclaimedSession(AbstractSession):
 
         The session's records get the headers ``alone`` unless the call is in a batch.
         """
-        if not (yield from in_wave()):
+        if not (yield from in_batch()):
             self._appender.headers = alone
             with self._internal_change() as state:
                 return draft(state)

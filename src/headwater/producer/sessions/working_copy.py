@@ -174,7 +174,9 @@ class WorkingCopy:
         self._origin: StepOrigin | None = None
         self._step_marks = StepMarks()
         self._provisional: tuple[str, ...] = ()
-        """The path of a field's entry that no later attempt begins from; see `has_program_changes`."""
+        """The path of a field's entry that no later attempt begins from. See
+        `has_program_changes`.
+        """
         self._has_follow_up = False
         """Whether the last change left children to be started, or a mark to be removed."""
         self._has_set_aside_mark = has_set_aside(recovered.agent.document)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from headwater.concurrency.clock import wall_ms
-from headwater.concurrency.waves import Staged
+from headwater.concurrency.staged import Staged
 from headwater.config.levels import EVENTUAL
 from headwater.errors import HeadwaterError
 from headwater.log.checkpoint_markers import CheckpointType
@@ -16,7 +16,7 @@ from headwater.producer.effects.ledger_writer import LedgerWriter
 from headwater.producer.messages.session_inbox import SessionInbox
 from headwater.producer.publish.markers import new_note
 from headwater.producer.sessions.async_session import AsyncSession
-from headwater.producer.sessions.lifetime import releasing_in_wave
+from headwater.producer.sessions.lifetime import releasing_in_batch
 from headwater.producer.sessions.session import Session
 from headwater.producer.steps.cycle import DeletedBySession
 from headwater.recovery.recover import Recovery
@@ -63,7 +63,7 @@ class SessionControl:
 
     def releasing(self) -> Staged[None]:
         """Release the agent. This is a staged call, so that a batch of releases shares requests."""
-        return releasing_in_wave(self._session)
+        return releasing_in_batch(self._session)
 
     def release_unread(self) -> None:
         """Release an agent whose state cannot be read."""

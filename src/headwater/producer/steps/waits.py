@@ -73,8 +73,8 @@ class AgentWait(WakeUp):
     """A wait for ``what``, such as "a permit".
 
     If the caller's step is abandoned, the wait raises the error of that step's session. A wait that
-    ``outlasts_step`` belongs to an act such as a cancellation or a deletion, and continues instead: a
-    step that cancels or deletes its own agent is abandoned halfway, and the act must still be
+    ``outlasts_step`` belongs to an act such as a cancellation or a deletion, and continues instead:
+    a step that cancels or deletes its own agent is abandoned halfway, and the act must still be
     completed.
     """
 

@@ -258,7 +258,7 @@ def test_a_second_release_waits_for_the_first_and_then_has_nothing_to_do(slot):
 
     first, second = (slot.one_release_at_a_time(release(name)) for name in ("first", "second"))
     next(first)
-    next(second)  # it leaves its wave before it waits
+    next(second)  # it leaves its batch before it waits
     waiting = threading.Thread(target=list, args=[second])
     waiting.start()
     list(first)

@@ -11,7 +11,7 @@ import pytest
 from consumers.strategies.context import RecoveryContext
 from consumers.strategies.runs.journal import RecoveryJournal
 from headwater.client.aio import AsyncClient
-from headwater.concurrency.waves import Waves, apart
+from headwater.concurrency.staged import CallBatcher, apart
 from headwater.config import Config
 from headwater.fleet.commands import new_command
 from headwater.fleet.records import AgentResult, CommandKind, CommandReply, Route
@@ -184,7 +184,7 @@ def test_other_calls_of_an_async_client_do_not_wait_behind_its_starts():
         may_end.acquire()
 
     async def main():
-        context = SimpleNamespace(waves=Waves())
+        context = SimpleNamespace(batcher=CallBatcher())
         client = SimpleNamespace(_starting=start, status=order.append, _context=context)
         hw = SimpleNamespace(_client=client)
         starts = [asyncio.create_task(AsyncClient.start(hw, n, kind="K")) for n in range(200)]

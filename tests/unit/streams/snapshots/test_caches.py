@@ -274,8 +274,8 @@ def test_the_accounts_are_near_the_real_memory(labels):
     tracemalloc.start()
     try:
         run = Compaction(3 * share_bytes)
-        for wave in range(4):
-            agents = [Author(f"{wave}-{n:034}") for n in range(50)]
+        for batch in range(4):
+            agents = [Author(f"{batch}-{n:034}") for n in range(50)]
             run.commit(*(record for agent in agents for record in started(agent, labels)))
         del agents
         run.store.events.clear()

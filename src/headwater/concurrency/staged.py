@@ -1,7 +1,7 @@
 """Makes many calls on one thread, so that their records share requests.
 
-A *staged* call is a generator that yields where it would wait for the brokers. A *wave* is a batch
-of such calls. It advances each of them to that point, and only then waits::
+A *staged* call is a generator that yields where it would wait for the brokers. A `CallBatcher` runs
+such calls in a *batch*: it advances each of them to that point, and only then waits::
 
     def read_all(directory, agent_ids):  # one request; one result for each id
         ...
@@ -13,12 +13,12 @@ of such calls. It advances each of them to that point, and only then waits::
 
 
     alone(reading("a"))  # calls read_all(directory, ["a"])
-    waves.together([reading("a"), reading("b")])  # calls read_all(directory, ["a", "b"]) once
+    batcher.together([reading("a"), reading("b")])  # calls read_all(directory, ["a", "b"]) once
 
 A staged call yields only through these helpers, or through other staged calls:
 
 - :func:`shared` joins one request with those of the other calls.
-- :func:`in_wave` lets the others catch up, as between sending a record and waiting for it.
+- :func:`in_batch` lets the others catch up, as between sending a record and waiting for it.
 - :func:`apart` moves the rest of the call to another thread, where it may block.
 
 By convention, a staged call is named by a participle, such as ``starting``.
@@ -46,12 +46,12 @@ from headwater.concurrency.threads import (
 
 T = TypeVar("T")
 
-WAVE_SIZE = 256
+CALLS_PER_BATCH = 256
 _THREADS = 32
-_LEAST_SIZE, _WAVE_S = 16, 2.0
-"""On a slow machine waves shrink to take so long, or the reconciler would join in their work."""
+_LEAST_SIZE, _BATCH_S = 16, 2.0
+"""On a slow machine batches shrink to take so long, or the reconciler would join in their work."""
 _GATHER_S, _LONGEST_GATHER_S = 0.02, 0.1
-"""While a wave is under way, the next one begins so long after it, for each of its calls."""
+"""While a batch is under way, the next one begins so long after it, for each of its calls."""
 
 
 class _SharedCall(NamedTuple):
@@ -66,15 +66,15 @@ _APART = object()
 type Staged[T] = Generator[object, Any, T]
 
 
-def in_wave() -> Staged[bool]:
-    """Let the other calls of the wave come as far; whether there are any."""
+def in_batch() -> Staged[bool]:
+    """Let the other calls of the batch come as far; whether there are any."""
     return bool((yield None))
 
 
 def shared[U](
     function: Callable[..., Sequence[U]], *arguments: Hashable, item: object
 ) -> Staged[U]:
-    """Call ``function(*arguments, items)`` once for all calls of the wave that have come as far.
+    """Call ``function(*arguments, items)`` once for all calls of the batch that have come as far.
     It returns one result for each item. Its error is raised in each of them.
     """
     result: U = yield _SharedCall(function, arguments, item)
@@ -82,7 +82,7 @@ def shared[U](
 
 
 def apart() -> Staged[None]:
-    """Leave the wave for another thread, before work that would hold up the other calls."""
+    """Leave the batch for another thread, before work that would hold up the other calls."""
     yield _APART
 
 
@@ -108,7 +108,7 @@ def alone[T](call: Staged[T]) -> T:
 
 
 class _Member:
-    """A call of a wave. It keeps its caller's context variables, on whichever thread it runs."""
+    """A call of a batch. It keeps its caller's context variables, on whichever thread it runs."""
 
     __slots__ = ("answer", "call", "context", "error", "outcome")
 
@@ -143,7 +143,7 @@ class _Member:
 
 
 class _SideWork(NamedTuple):
-    """Work beside the wave. Its ``future`` stays pending for as long as no thread has begun it."""
+    """Work beside the batch. Its ``future`` stays pending for as long as no thread has begun it."""
 
     future: Future[Any]
     call: Callable[[], Any]
@@ -157,34 +157,34 @@ class _SideWork(NamedTuple):
         return future.result()
 
 
-class Waves:
+class CallBatcher:
     """Runs staged calls. Thread-safe. Unless it ``has_threads``, only on those of its callers."""
 
     def __init__(self, *, has_threads: bool = True) -> None:
         self.has_threads = has_threads
         self._beside = ElasticThreads(_THREADS, "headwater-apart")
-        self._leaders = ElasticThreads(_THREADS, "headwater-wave")
+        self._leaders = ElasticThreads(_THREADS, "headwater-batch")
         self._changed = threading.Condition()
         self._waiting: list[_Member] = []
         self._running = 0
-        """The number of waves under way."""
+        """The number of batches under way."""
         self._next_s = 0.0
-        """When the next wave begins at the latest, even if one is still under way."""
-        self.size = WAVE_SIZE
-        """The most calls of the next wave."""
+        """When the next batch begins at the latest, even if one is still under way."""
+        self.size = CALLS_PER_BATCH
+        """The most calls of the next batch."""
 
     @cached_property
-    def of_reads(self) -> Waves:
-        """Separate waves for calls that only read, so that these hold up no write."""
-        return Waves(has_threads=self.has_threads)
+    def of_reads(self) -> CallBatcher:
+        """Separate batches for calls that only read, so that these hold up no write."""
+        return CallBatcher(has_threads=self.has_threads)
 
     def together(self, calls: Iterable[Staged[T]]) -> list[Future[T]]:
-        """Make calls in waves on this thread; their outcomes, when all have ended."""
+        """Make calls in batches on this thread; their outcomes, when all have ended."""
         members, left = [_Member(call) for call in calls], list[_SideWork]()
         try:
             waiting = iter(members)
-            while wave := list(islice(waiting, self.size)):
-                self._run(wave, left)
+            while batch := list(islice(waiting, self.size)):
+                self._run(batch, left)
             for work in left:
                 work.result()
         finally:
@@ -193,7 +193,7 @@ class Waves:
         return [each.outcome for each in members]
 
     def submit(self, call: Staged[T]) -> Future[T]:
-        """Make a call in the next wave, which begins at once unless another one is under way."""
+        """Make a call in the next batch, which begins at once unless another one is under way."""
         member = _Member(call)
         with self._changed:
             if not self._waiting:
@@ -202,12 +202,12 @@ class Waves:
         return member.outcome
 
     def submit_all(self, calls: Iterable[Staged[T]]) -> list[Future[T]]:
-        """:meth:`submit` for calls that are to share their waves."""
+        """:meth:`submit` for calls that are to share their batches."""
         with self._changed:
             return [self.submit(call) for call in calls]
 
     def gathering(self, calls: Sequence[Staged[T]]) -> Staged[list[T]]:
-        """Make several calls within a staged one, in waves that the others of its wave share.
+        """Make several calls within a staged one, in batches that the others of its batch share.
         Raises the first of their errors, when all have ended.
         """
         if len(calls) <= 1:
@@ -220,9 +220,9 @@ class Waves:
 
     async def join(self, call: Staged[T], kind: str) -> T:
         """:meth:`submit` for a task. Where that is cancelled, the call is stopped and awaited.
-        However many calls of one ``kind`` wait, those of another come in the next wave.
+        However many calls of one ``kind`` wait, those of another come in the next batch.
         """
-        async with places_of_loop(kind, WAVE_SIZE):
+        async with places_of_loop(kind, CALLS_PER_BATCH):
             return await as_task_call(partial(self.submit, call))
 
     def retire(self) -> None:
@@ -232,7 +232,7 @@ class Waves:
             each._beside.retire()
 
     def _lead(self) -> None:
-        """Run the next wave of submitted calls. While calls wait, exactly one leader does too."""
+        """Run the next batch of submitted calls. While calls wait, exactly one leader does too."""
         with self._changed:
             self._changed.wait_for(lambda: not self._running, self._next_s - time.monotonic())
             members = self._waiting[: self.size]
@@ -249,7 +249,7 @@ class Waves:
                 self._changed.notify_all()
 
     def _run(self, members: Sequence[_Member], left: list[_SideWork]) -> None:
-        """One wave. The calls that leave it are added to ``left``."""
+        """One batch. The calls that leave it are added to ``left``."""
         active = dict.fromkeys(m for m in members if m.outcome.set_running_or_notify_cancel())
         try:
             if len(active) == 1:
@@ -258,8 +258,8 @@ class Waves:
             while active:
                 busy_s += self._round(active, left)
             if self.has_threads and len(members) >= _LEAST_SIZE:
-                fitting = int(len(members) * _WAVE_S / busy_s) if busy_s else WAVE_SIZE
-                self.size = max(_LEAST_SIZE, min(fitting, WAVE_SIZE))
+                fitting = int(len(members) * _BATCH_S / busy_s) if busy_s else CALLS_PER_BATCH
+                self.size = max(_LEAST_SIZE, min(fitting, CALLS_PER_BATCH))
         except BaseException as error:
             for member in (each for each in active if not each.outcome.done()):
                 member.context.run(member.call.close)
@@ -269,14 +269,14 @@ class Waves:
     def _round(self, active: dict[_Member, None], left: list[_SideWork]) -> float:
         """Advance each call once, and make the requests that they share.
 
-        Returns the seconds of the calls' own work. Waiting does not count, since a smaller wave
+        Returns the seconds of the calls' own work. Waiting does not count, since a smaller batch
         would wait as long.
         """
         began_s = time.monotonic()
         groups: dict[tuple[Any, ...], dict[_Member, object]] = {}
         for member in list(active):
             asked = member.advance()
-            member.answer = True  # for `in_wave`; a shared call replaces it below
+            member.answer = True  # for `in_batch`; a shared call replaces it below
             if isinstance(asked, _SharedCall):
                 groups.setdefault((asked.function, *asked.arguments), {})[member] = asked.item
             elif asked is _APART:

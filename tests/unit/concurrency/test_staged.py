@@ -7,8 +7,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from headwater.concurrency import waves
-from headwater.concurrency.waves import WAVE_SIZE, Waves, alone, apart, in_wave, shared
+from headwater.concurrency import staged
+from headwater.concurrency.staged import (
+    CALLS_PER_BATCH,
+    CallBatcher,
+    alone,
+    apart,
+    in_batch,
+    shared,
+)
 
 
 class Broker:
@@ -28,24 +35,24 @@ class Broker:
 @pytest.mark.parametrize("has_threads", [True, False])
 def test_calls_share_a_request_for_each_partition_and_get_their_own_results(has_threads):
     broker = Broker()
-    calls = (broker.doubling(n, n % 2) for n in range(WAVE_SIZE + 4))
-    outcomes = Waves(has_threads=has_threads).together(calls)
-    assert [each.result() for each in outcomes] == [2 * n for n in range(WAVE_SIZE + 4)]
+    calls = (broker.doubling(n, n % 2) for n in range(CALLS_PER_BATCH + 4))
+    outcomes = CallBatcher(has_threads=has_threads).together(calls)
+    assert [each.result() for each in outcomes] == [2 * n for n in range(CALLS_PER_BATCH + 4)]
     assert sorted(broker.requests) == [(0, 2), (0, 128), (1, 2), (1, 128)]
 
 
 def test_an_error_reaches_only_the_calls_of_its_request():
     broker = Broker()
-    outcomes = Waves().together(broker.doubling(1, each) for each in ("down", 0, "down"))
+    outcomes = CallBatcher().together(broker.doubling(1, each) for each in ("down", 0, "down"))
     assert [type(each.exception()) for each in outcomes] == [OSError, type(None), OSError]
     with pytest.raises(OSError, match="down"):
         alone(broker.doubling(1, "down"))
 
 
 def test_a_lone_call_waits_for_no_other(monkeypatch):
-    monkeypatch.setattr(waves, "_GATHER_S", 3600)
-    runner = Waves()
-    assert [runner.submit(in_wave()).result(60) for _ in range(3)] == [False] * 3
+    monkeypatch.setattr(staged, "_GATHER_S", 3600)
+    runner = CallBatcher()
+    assert [runner.submit(in_batch()).result(60) for _ in range(3)] == [False] * 3
 
 
 def test_a_call_that_leaves_holds_up_no_other_and_keeps_its_context():
@@ -58,15 +65,15 @@ def test_a_call_that_leaves_holds_up_no_other_and_keeps_its_context():
 
     def quick():
         name.set("quick")
-        yield from in_wave()
+        yield from in_batch()
         ended.set()
 
-    assert Waves().together([slow(), quick()])[0].result() == (True, "slow")
+    assert CallBatcher().together([slow(), quick()])[0].result() == (True, "slow")
 
 
-def test_tasks_that_come_during_a_wave_form_the_next_one(monkeypatch):
-    monkeypatch.setattr(waves, "_GATHER_S", 3600)
-    broker, runner, began, may_end = Broker(), Waves(), threading.Event(), threading.Event()
+def test_tasks_that_come_during_a_batch_form_the_next_one(monkeypatch):
+    monkeypatch.setattr(staged, "_GATHER_S", 3600)
+    broker, runner, began, may_end = Broker(), CallBatcher(), threading.Event(), threading.Event()
 
     def first():
         began.set()
@@ -85,11 +92,11 @@ def test_tasks_that_come_during_a_wave_form_the_next_one(monkeypatch):
 
 
 @pytest.mark.parametrize(("work_s", "request_s", "size"), [(1 / 16, 0, 32), (1 / 1024, 30, 256)])
-def test_waves_shrink_on_a_slow_machine_but_not_for_slow_brokers(
+def test_batches_shrink_on_a_slow_machine_but_not_for_slow_brokers(
     monkeypatch, work_s, request_s, size
 ):
-    passed, runner = [], Waves()
-    monkeypatch.setattr(waves, "time", SimpleNamespace(monotonic=lambda: sum(passed)))
+    passed, runner = [], CallBatcher()
+    monkeypatch.setattr(staged, "time", SimpleNamespace(monotonic=lambda: sum(passed)))
 
     def ask(items):
         passed.append(request_s)
