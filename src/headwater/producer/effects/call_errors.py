@@ -16,7 +16,7 @@ from headwater.diagnostics.text import clean_text
 from headwater.errors import TooLarge
 from headwater.state.values.conversion import NO_TYPES
 from headwater.state.values.objects import subclasses_of
-from headwater.state.values.stored_names import stored_module
+from headwater.state.values.stored_names import RENAMED_ERRORS, stored_module
 
 # Lengths are in characters of JSON.
 _LARGEST_VALUE = 4 << 10
@@ -158,7 +158,8 @@ def load_error(
 def _rebuilt(fields: dict[str, Any], base: type[Exception] | None = None) -> Exception:
     """The inverse of `_fields`. Raises if the class is not loaded, and there is no ``base``."""
     candidates = subclasses_of(base or Exception)
-    matches = [cls for cls in candidates if _lineage(cls) == fields["classes"]]
+    lineage = [RENAMED_ERRORS.get(name, name) for name in fields["classes"]]
+    matches = [cls for cls in candidates if _lineage(cls) == lineage]
     # A class that is defined in a function exists once for each call, so take the last.
     cls = base if base and not matches else matches[-1]
     args = fields["args"]

@@ -36,6 +36,11 @@ STORED_MODULES = {
 }
 """The modules with such classes that have moved, each with the name that stored data has."""
 
+RENAMED_ERRORS = {
+    "headwater.agent.inbox_writer:AgentExpiring": "headwater.agent.inbox_writer:AgentBeingDeleted",
+}
+"""Names in recorded errors, each with the name under which its class is stored at present."""
+
 
 def stored_module(cls: type) -> str:
     """The name of a class's module in stored data."""

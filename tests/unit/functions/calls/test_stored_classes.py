@@ -7,6 +7,7 @@ import pytest
 
 from headwater.functions.calls.identity import digests_of
 from headwater.producer.effects.call_errors import load_error
+from headwater.producer.messages.inbox_writer import AgentBeingDeleted
 from headwater.state.values.stored_names import STORED_MODULES
 from tests.support.stored_classes import ERRORS, INSTANCES, describe_instance, stored_lineage
 from tools.write_fixture import FIXTURES
@@ -45,3 +46,9 @@ def test_a_private_subclass_of_a_public_error_is_rebuilt_too(lineage):
     cls = getattr(import_module(present), name)
     record = json.dumps({"classes": lineage, "attributes": {}, "args": []})
     assert type(load_error(record)) is cls
+
+
+def test_an_error_whose_class_was_renamed_is_rebuilt():
+    lineage = ["headwater.agent.inbox_writer:AgentExpiring", "headwater.errors:AgentNotFound"]
+    record = json.dumps({"classes": lineage, "attributes": {}, "args": []})
+    assert type(load_error(record)) is AgentBeingDeleted
