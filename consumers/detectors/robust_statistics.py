@@ -21,12 +21,6 @@ def spread(values: Sequence[float]) -> tuple[float, float]:
     return middle, _MAD_TO_DEVIATION * median(abs(value - middle) for value in values)
 
 
-def score(value: float, values: Sequence[float], least: float) -> float:
-    """How many deviations ``value`` is above the median of ``values``; ``least`` is the smallest
-    deviation to assume.
-    """
-    middle, deviation = spread(values)
-    return (value - middle) / max(deviation, least)
 
 
 def slope(points: Sequence[tuple[float, float]]) -> float:

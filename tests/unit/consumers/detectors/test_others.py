@@ -23,7 +23,7 @@ from consumers.detectors.performance_degradation import (
     PerformanceDegradationDetector,
 )
 from consumers.detectors.resource_exhaustion import ResourceExhaustionDetector
-from consumers.detectors.robust_statistics import rising, score, slope, spread
+from consumers.detectors.robust_statistics import rising, slope, spread
 from consumers.detectors.timeout import TimeoutDetector
 from headwater.fleet.latency import bucket_of, quantile_ms
 from headwater.fleet.nodes import NodeProcess
@@ -388,7 +388,6 @@ def test_an_outlier_hardly_changes_median_and_deviation(values: list[float], wil
     ordered = sorted(values)
     assert ordered[len(values) // 2 - 1] <= moved <= ordered[(len(values) + 1) // 2]
     assert spread([1, 2, 3, 4, 5 + abs(wild)]) == pytest.approx((3, 1.4826), abs=1e-3)
-    assert score(middle, values, 1.0) == 0
 
 
 @given(st.floats(-100, 100), st.floats(-100, 100), st.integers(0, 2), st.integers(5, 30))
