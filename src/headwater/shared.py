@@ -23,6 +23,7 @@ from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import in_thread
 from headwater.config import Config
 from headwater.config.convert import as_switch
@@ -446,7 +447,7 @@ class SharedState:
         self._writer = writer
         self._max_bytes = max_bytes
         self._resolution = resolution if versions else None
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._seen: dict[str, VersionVector] = {}
 
     def read(self) -> dict[str, Any]:
@@ -627,7 +628,7 @@ class SharedStates:
         self._logs: WeakValueDictionary[str, SharedLog] = WeakValueDictionary()
         self._recent: deque[SharedLog] = deque(maxlen=_RECENT)
         """Keeps the sessions of programs that call ``shared()`` for each write."""
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
 
     def open(
         self, agent_id: str, conflicts: Resolution | Custom | str, versions: bool

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
@@ -33,6 +32,7 @@ from headwater.backup.names import (
     stranded,
 )
 from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.locks import SafeLock
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import CorruptData, KeyNotFound, PointNotFound, Unavailable
 from headwater.log.snapshots.full_and_incremental import POSITION_KEY
@@ -49,7 +49,7 @@ class Archive:
         self.tier = tier
         self._cache_bytes = cache_bytes
         self._cached: dict[str, Segment] = {}
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
 
     def manifest(self) -> Manifest:
         """The identity of the backup. Raises :class:`PointNotFound` if there is no backup."""

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from headwater.concurrency.clock import back_off, jittered, next_in_phase, suspended_clock
+from headwater.concurrency.locks import SafeEvent
 from headwater.diagnostics.text import Throttle
 from headwater.errors import (
     ConfigError,
@@ -80,7 +81,7 @@ class LoopThreads:
         *,
         prefix: str = "headwater-",
     ) -> None:
-        self.stopping = threading.Event()
+        self.stopping = SafeEvent()
         self.running = True
         """Whether no loop has ended."""
         self._on_failure = on_failure
@@ -124,7 +125,7 @@ class LoopThreads:
         """Call ``check`` after each pause of ``interval_s``, or of the seconds that it returns.
         Setting ``wake`` ends a pause at once.
         """
-        wake = wake or threading.Event()
+        wake = wake or SafeEvent()
         self._wakes.append(wake)
 
         def loop(stop: threading.Event) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.locks import SafeLock
 from headwater.errors import HeadwaterError
 
 log = logging.getLogger("headwater")
@@ -27,7 +28,7 @@ class Renewal:
         self._half_s = valid_s / 2
         self._began_s = -math.inf
         self._thread: threading.Thread | None = None
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
 
     def start_if_due(self, age_s: float, renew: Callable[[], object]) -> None:
         """Call ``renew`` on another thread if the check has reached half of its lifetime."""

@@ -26,7 +26,6 @@ By convention, a staged call is named by a participle, such as ``starting``.
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
 from concurrent.futures import Future
@@ -35,6 +34,7 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
+from headwater.concurrency.locks import SafeCondition
 from headwater.concurrency.threads import (
     CallCancelled,
     ElasticThreads,
@@ -164,7 +164,7 @@ class CallBatcher:
         self.has_threads = has_threads
         self._beside = ElasticThreads(_THREADS, "headwater-apart")
         self._leaders = ElasticThreads(_THREADS, "headwater-batch")
-        self._changed = threading.Condition()
+        self._changed = SafeCondition()
         self._waiting: list[_Member] = []
         self._running = 0
         """The number of batches under way."""

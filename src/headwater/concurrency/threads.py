@@ -22,6 +22,8 @@ from functools import partial
 from types import FrameType, MappingProxyType
 from typing import Any, TypeVar, overload
 
+from headwater.concurrency.locks import SafeLock
+
 T = TypeVar("T")
 
 _END: Any = object()
@@ -41,7 +43,7 @@ class ElasticThreads(Executor):
     def __init__(self, limit: int, name: str) -> None:
         self._limit = limit
         self._name = name
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._threads: dict[queue.SimpleQueue[None], threading.Thread] = {}
         """By the queue that wakes each."""

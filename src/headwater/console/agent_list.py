@@ -12,13 +12,13 @@ Notes:
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import OrderedDict
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import NamedTuple, Self
 
+from headwater.concurrency.locks import SafeLock
 from headwater.config.convert import as_count
 from headwater.console.census import AgentCensus
 from headwater.console.markup import PAGE_ROWS, PageAddress
@@ -113,7 +113,7 @@ class AgentListing:
     def __init__(self, reader: StatusReader) -> None:
         self._reader = reader
         self._known: OrderedDict[AgentQuery, tuple[FoundAgents, float]] = OrderedDict()
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
 
     def find(
         self, query: AgentQuery, outage: HeadwaterError | None, census: AgentCensus | None = None

@@ -23,6 +23,7 @@ from datetime import timedelta
 from confluent_kafka.admin import AdminClient
 
 from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.locks import SafeEvent, SafeLock
 from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
 from headwater.console.agent_list import REST_FACTOR, AgentListing
@@ -88,10 +89,10 @@ class FollowedCluster:
         """Why the counts may be out of date."""
         self.resting_kinds: set[str] | None = None
         """The kinds of agents without a route. Read once: any later kind appears in the routes."""
-        self.counted = threading.Event()
+        self.counted = SafeEvent()
         self._census: AgentCensus | None = None
         self._census_asked_s = -math.inf
-        self._has_census = threading.Event()
+        self._has_census = SafeEvent()
         stack.callback(self.tables.close)
         self.tables.follow(config, {name: _start(name) for name in topics})
         # In a thread of its own, so that one partition without a leader delays no incident.
@@ -171,10 +172,10 @@ class ClusterWatch:
         self.problem: HeadwaterError | None = None
         self._cluster: FollowedCluster | None = None
         self._asked_s = 0.0
-        self._known = threading.Event()
+        self._known = SafeEvent()
         self._loops = LoopThreads()
         self._stop = self._loops.stopping
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
 
     def cluster(self, *, reachable: bool = False) -> FollowedCluster:
         """The cluster as last read. Raises the problem if there is none yet, or if it has to be

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -10,6 +9,7 @@ from itertools import islice
 
 from confluent_kafka import Message
 
+from headwater.concurrency.locks import SafeLock
 from headwater.errors import UndecodableRecord
 from headwater.lifecycle.queries.finder import in_batches
 from headwater.log.fold import Head, genesis
@@ -50,7 +50,7 @@ class PartitionCopy:
 
     def __init__(self, recovery: Recovery, partition: int) -> None:
         self._recovery, self._partition = recovery, partition
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._begin_again()
 
     def _begin_again(self) -> None:

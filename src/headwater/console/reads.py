@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections import defaultdict
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 
+from headwater.concurrency.locks import SafeLock
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
 from headwater.fleet.failures.audit import read_audit
 from headwater.fleet.failures.incidents import Incident, TimelineEntry, timeline
@@ -37,7 +37,7 @@ class _IncidentLog:
     """By partition and the agents that were looked for."""
     claims: set[bytes | None] = field(default_factory=set)
     steps: dict[bytes, StateChange] = field(default_factory=dict)
-    lock: threading.Lock = field(default_factory=threading.Lock)
+    lock: SafeLock = field(default_factory=SafeLock)
 
 
 class PageReads:
@@ -46,7 +46,7 @@ class PageReads:
     def __init__(self, recovery: Recovery) -> None:
         self.recovery = recovery
         self._large: dict[tuple[bytes, str], Recovered] = {}
-        self._large_lock = threading.Lock()
+        self._large_lock = SafeLock()
         self._log_of = lru_cache(32)(lambda _: _IncidentLog())
         self._timeline_of = lru_cache(_TIMELINES)(
             partial(TimelineReader, recovery, most=_ACTIVITIES)

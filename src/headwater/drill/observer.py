@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from headwater.concurrency.locks import SafeEvent
 from headwater.config import Config
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import (
@@ -34,7 +35,7 @@ class FleetObserver:
     """
 
     def __init__(self, config: Config, stop: threading.Event | None = None) -> None:
-        self._stop = stop or threading.Event()
+        self._stop = stop or SafeEvent()
         self._failures: list[tuple[float, FailureEvent]] = []
         self._cleared: set[str] = set()
         self._ended_s: dict[str, float] = {}

@@ -8,6 +8,7 @@ import contextlib
 import socket
 import threading
 
+from headwater.concurrency.locks import SafeEvent
 from headwater.concurrency.loops import LoopThreads, Restart
 
 _CHUNK = 1 << 16
@@ -20,7 +21,7 @@ class TcpProxy:
 
     def __init__(self, target: tuple[str, int]) -> None:
         self._target = target
-        self._open = threading.Event()
+        self._open = SafeEvent()
         self._open.set()
         loops = LoopThreads(prefix="drill-")
         self._ended = loops.stopping

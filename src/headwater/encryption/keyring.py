@@ -14,11 +14,11 @@ import logging
 import math
 import os
 import struct
-import threading
 import time
 import zlib
 from collections.abc import Callable
 
+from headwater.concurrency.locks import SafeLock
 from headwater.config import Config
 from headwater.diagnostics.text import Throttle, error_text
 from headwater.encryption.keys import (
@@ -68,7 +68,7 @@ class Keyring:
         self._trusted: set[str] = set()
         self._last_trusted: MasterKey | None = None
         self._warnings = Throttle(_RELOAD_S)
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._unwrapped: dict[bytes, DataKey] = {}
         self._failures: dict[WrappedKey, tuple[float, str]] = {}
         self._for_objects: tuple[DataKey, WrappedKey] | None = None

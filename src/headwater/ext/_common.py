@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import metadata
@@ -12,6 +11,7 @@ from typing import Any, NoReturn
 
 import headwater
 from headwater import AsyncClient, Client, ConfigError
+from headwater.concurrency.locks import SafeLock
 from headwater.diagnostics.text import install_hint
 from headwater.state.ids import prefixed_id
 
@@ -25,7 +25,7 @@ _TESTED = {
 
 # By process id: a forked worker can use neither its parent's connection nor its lock.
 _defaults: dict[int, Client] = {}
-_connecting: dict[int, threading.Lock] = {}
+_connecting: dict[int, SafeLock] = {}
 
 
 @contextmanager
@@ -117,7 +117,7 @@ def client_of(hw: Client | AsyncClient | None) -> Client:
             f"connection, not {type(hw).__name__}"
         )
     pid = os.getpid()
-    with _connecting.setdefault(pid, threading.Lock()):
+    with _connecting.setdefault(pid, SafeLock()):
         if pid not in _defaults:
             _defaults[pid] = headwater.connect(follow_index=True).open()
         return _defaults[pid]

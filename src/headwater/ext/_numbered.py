@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import itertools
-import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from contextvars import ContextVar
 from weakref import WeakKeyDictionary
 
 from headwater import AsyncSession, ChangeRejected, Session
+from headwater.concurrency.locks import SafeLock
 from headwater.producer.effects.blocks import running_call
 
 _Body = Callable[[], Awaitable[object]]
 
 _enclosing: ContextVar[str] = ContextVar("headwater_enclosing_effect", default="")
 _taken: WeakKeyDictionary[Session, tuple[object, dict[str, set[int]]]] = WeakKeyDictionary()
-_counting = threading.RLock()
+_counting = SafeLock()
 
 
 def enclosing() -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from headwater import AsyncSession, ConfigError, Session, current_agent
+from headwater.concurrency.locks import SafeLock
 from headwater.ext._common import needs_extra
 from headwater.ext._serialized import dump, load
 from headwater.recovery.history.thread_marks import MARK
@@ -37,7 +37,7 @@ __all__ = ["HeadwaterMiddleware"]
 
 _OUTPUT, _PLACE = "langchain.output", "langchain.place"
 _CALL = "langchain.call"
-_numbering = threading.Lock()
+_numbering = SafeLock()
 _heirs: WeakKeyDictionary[Session, dict[str, str]] = WeakKeyDictionary()
 """By the key of a call that a rewind has undone: the key of the call that takes its result."""
 

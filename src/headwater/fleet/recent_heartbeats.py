@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-import threading
 
 from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.locks import SafeLock
 from headwater.fleet.clients import heartbeat_spans
 from headwater.fleet.nodes import NodeProcess, NodeTable
 from headwater.fleet.processes import HISTORY_S, process_views
@@ -28,7 +28,7 @@ class RecentHeartbeats:
         """The table has the heartbeats between these times."""
         self._asked_s = 0.0
         """The longest history that a call has needed of this table; the next may need it again."""
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
 
     def live(self, history_s: float = HISTORY_S) -> dict[bytes, NodeProcess]:
         """The live processes by incarnation, from the heartbeats of at least ``history_s``."""

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Self
 from confluent_kafka import Message
 
 from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.locks import SafeCondition
 from headwater.concurrency.loops import End, LoopThreads
 from headwater.config import Config
 from headwater.errors import HeadwaterError, Unavailable
@@ -80,7 +81,7 @@ class TopicTables:
         self.failures: dict[str, FailureEvent] = {}
         self.outcomes: dict[str, RecoveryResult] = {}
         self.escalations: dict[str, Escalation] = {}
-        self.lock = threading.Condition()
+        self.lock = SafeCondition()
         self.fault: HeadwaterError | None = None
         """The error that ended the thread of :meth:`start`."""
         kept: dict[str, dict[str, Any]] = {

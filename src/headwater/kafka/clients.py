@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import logging
-import threading
 import time
 from collections import deque
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from confluent_kafka.admin import AdminClient, ClusterMetadata
 # and its producer appends to the caller's list of headers, which here is often a shared one.
 from confluent_kafka.cimpl import Consumer, Producer
 
+from headwater.concurrency.locks import SafeLock
 from headwater.config import Config
 from headwater.errors import AuthenticationFailed, ConfigError, Unavailable
 from headwater.kafka.consume.scanner import Scanner
@@ -192,7 +192,7 @@ class LastingProducer:
 
     def __init__(self, config: Config, **properties: Any) -> None:
         self._make = partial(producer, config, **properties)
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._stranded = stranded_check(config)
         self._refused: Producer | None = None
         """A client that brokers gave no producer id. It stays until the next record."""

@@ -28,7 +28,6 @@ Notes:
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, nullcontext, suppress
@@ -37,6 +36,7 @@ from datetime import timedelta
 from functools import partial
 
 from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.staged import CALLS_PER_BATCH, Staged, alone, apart, shared
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import AgentNotFound, AgentOwned, Conflict, UndecodableRecord, Unprovable
@@ -215,7 +215,7 @@ class _FamilyDeletion(ExitStack):
         self._actor = actor or f"compactor:{context.config.node_id}"
         self._why = why or "expired"
         self._noted = ""
-        self._checking = threading.Lock()
+        self._checking = SafeLock()
         self._seal: ExpirySeal | None = None
 
     def finish(self, root: _Stopped) -> Staged[None]:

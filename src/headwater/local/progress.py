@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
-import threading
 import time
 from types import TracebackType
 from typing import Self
+
+from headwater.concurrency.locks import SafeLock
 
 _MEGABYTE = 1_000_000
 
@@ -21,7 +22,7 @@ class Progress:
         self._title = title
         self._total = total_bytes
         self._done = 0
-        self._guard = threading.Lock()
+        self._guard = SafeLock()
         self._live = sys.stderr is not None and sys.stderr.isatty()
 
     def __enter__(self) -> Self:

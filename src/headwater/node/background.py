@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from headwater.concurrency.clock import back_off, jittered, suspended_clock
+from headwater.concurrency.locks import SafeCondition, SafeLock
 from headwater.errors import RetryableError
 
 log = logging.getLogger("headwater.node")
@@ -26,8 +27,8 @@ class DueTasks:
     Tasks must not raise. One that returns False ends its thread; see :meth:`replace_thread`.
     """
 
-    def __init__(self, limit: int, name: str, lock: threading.RLock | None = None) -> None:
-        self.lock = threading.Condition(lock)
+    def __init__(self, limit: int, name: str, lock: SafeLock | None = None) -> None:
+        self.lock = SafeCondition(lock)
         """Reentrant; while it is held, no task begins or is cancelled."""
         self._limit = limit
         self._name = name

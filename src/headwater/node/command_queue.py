@@ -7,12 +7,12 @@ for a call leaves that order meanwhile, so that it never delays a person's comma
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
 from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.locks import SafeEvent, SafeLock
 from headwater.concurrency.threads import pause, wait_until
 from headwater.config import Config
 from headwater.diagnostics.text import error_text
@@ -53,7 +53,7 @@ class ReplyStream:
         self._outbox = outbox
         self._node_id = node_id
         self._command_id = command_id
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._unsent: list[AgentResult] = []
         self.results: list[AgentResult] = []
         self.error = ""
@@ -187,7 +187,7 @@ class CommandQueue:
         self._outbox = outbox
         self._execute, self._on_open = execute, on_open
         self.tasks = tasks or TaskPool(_PARALLEL)
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._open: list[QueuedCommand] = []
         self._replies: dict[str, ReplyStream] = {}
 
@@ -241,7 +241,7 @@ class CommandQueue:
 
     def _wait_aside(self, queued: QueuedCommand, is_over: Callable[[], bool]) -> None:
         """Take a command out of the order until ``is_over``, and then put it last."""
-        is_admitted = threading.Event()
+        is_admitted = SafeEvent()
         self._remove(queued)
         with self.tasks.spare_thread():
             try:

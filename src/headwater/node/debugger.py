@@ -16,6 +16,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
+from headwater.concurrency.locks import SafeCondition, SafeLock
+
 log = logging.getLogger("headwater.node")
 
 _CHECK_S = 0.2
@@ -25,7 +27,7 @@ class _Prompt:
     """The debugger's prompt, which belongs to one thread at a time."""
 
     def __init__(self) -> None:
-        self._changed = threading.Condition()
+        self._changed = SafeCondition()
         self.threads: list[threading.Thread] = []
         """The first one that is alive has the prompt."""
 
@@ -54,7 +56,7 @@ def is_debugging() -> bool:
     return bool(_prompt.threads) and _prompt.owner is not None
 
 
-_installing = threading.Lock()
+_installing = SafeLock()
 _former_debuggers: list[type] = []
 """For each open block, the class that ``pdb`` had before the first of them."""
 

@@ -25,6 +25,7 @@ from headwater.client.connection import resolved_config
 from headwater.client.green_threads import check_real_threads
 from headwater.client.internals import use_migrations
 from headwater.client.lifetime import before_executors_stop, close_within, never_free
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.loops import LoopThreads
 from headwater.concurrency.staged import Staged
 from headwater.concurrency.threads import close_in_thread, in_session_thread
@@ -186,7 +187,7 @@ class _RunningHost:
         self.topics = config.bootstrap_servers, config.prefix
         self.classes = {name: kind.cls for name, kind in kinds.items()}
         self.block = block
-        self._closing = threading.RLock()
+        self._closing = SafeLock()
         keep_loggers_enabled()
         _warn_if_unintended()
         self._close_outdated()

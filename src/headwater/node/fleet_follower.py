@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from headwater.concurrency.clock import PolledTimeout, suspended_clock
+from headwater.concurrency.locks import SafeEvent
 from headwater.config import Config
 from headwater.errors import TopicMismatch, Unavailable
 from headwater.fleet.clients import decoded, shared_consumer
@@ -63,8 +64,8 @@ class FleetFollower:
         self._nodes = NodeTable()
         self._routes: Routes | None = None
         self.heartbeats = HeartbeatTracker()
-        self.heartbeats_read = threading.Event()
-        self.routes_read = threading.Event()
+        self.heartbeats_read = SafeEvent()
+        self.routes_read = SafeEvent()
 
     @property
     def is_read(self) -> bool:

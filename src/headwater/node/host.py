@@ -5,7 +5,6 @@ end.
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import Context
@@ -19,6 +18,7 @@ from headwater.client import Client
 from headwater.client.aio import AsyncSession
 from headwater.client.internals import claim_many, lifecycle_of
 from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.staged import Staged, alone, apart
 from headwater.diagnostics.text import Content
 from headwater.errors import (
@@ -112,7 +112,7 @@ class AgentHost:
         self.wakes = TaskPool(1)
         self._receiving: set[str] = set()
         """The kinds of which an agent has used its inbox."""
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self.clock, self.now_ms = self._now_s, wall_ms
         self.places = QueuePlaces(self.life, kinds, self._now_s, wiring)
         self.async_steps, self.thread_steps = self._new_drivers(threads)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
-import threading
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -16,6 +15,7 @@ from weakref import ref
 
 from headwater.client import Client
 from headwater.client.migrations import Migrations, is_fresh, upgrade_session
+from headwater.concurrency.locks import SafeLock
 from headwater.config.convert import DurationLike, as_count, as_duration, as_switch
 from headwater.diagnostics.text import clean_text
 from headwater.errors import ConfigError, describe
@@ -195,7 +195,7 @@ class StepStatistics:
     """Counts steps, errors and timeouts of a kind, with a histogram of durations. Thread-safe."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._latency: dict[int, int] = {}
         self.steps = 0
         self.seconds = 0.0

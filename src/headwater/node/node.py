@@ -37,6 +37,7 @@ from typing import Any, TypeVar
 from headwater.client import Client
 from headwater.client.internals import close_client, lifecycle_of, share_heartbeats
 from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.locks import SafeEvent
 from headwater.concurrency.loops import LoopThreads
 from headwater.config import Config
 from headwater.diagnostics.text import Content, error_text
@@ -132,7 +133,7 @@ class Node:
         connect_fleet(config)
         self.config = config
         self.settings = settings
-        self.stopping = threading.Event()
+        self.stopping = SafeEvent()
         self.fault: BaseException | None = None
         self.restart_reason = ""
         self._started_ms = wall_ms()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -13,6 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.locks import SafeLock
 from headwater.diagnostics.text import suggested
 from headwater.errors import EffectUnknown, HeadwaterError, RetryableError
 from headwater.fleet.clients import FleetProducer
@@ -59,7 +59,7 @@ class Outbox:
         """By topic and agent, the last note or route in flight: an older one must not follow it."""
         self._stop_reports: dict[str, tuple[FailureEvent, DeliveryReport | None]] = {}
         """By agent, the report of its unknown effects, until its status is noted."""
-        self._status_lock = threading.Lock()
+        self._status_lock = SafeLock()
         self.address = ""
 
     def status(self, slot: AgentSlot, reason: str = "", cause: Cause | None = None) -> Reports:

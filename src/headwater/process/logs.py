@@ -28,6 +28,7 @@ from typing import Any
 from confluent_kafka import KafkaException
 
 from headwater import errors
+from headwater.concurrency.locks import SafeLock
 from headwater.config import Config
 from headwater.diagnostics.text import Content, error_text, printable
 from headwater.process import startup
@@ -57,7 +58,7 @@ _WITHOUT_CONTENT = re.compile(
 )
 """The beginnings of their usual messages."""
 
-_lock = threading.Lock()
+_lock = SafeLock()
 
 
 class _WithholdingFactory:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 
+from headwater.concurrency.locks import SafeEvent
 from headwater.concurrency.loops import LoopThreads
 from headwater.errors import TerminalError
 
@@ -34,7 +35,7 @@ def hosting(
             gc.collect()  # disconnects the clients that the failed run has left
         elif name in later:
             ending.wait(_LATER_S)
-        stop = stops[name] = threading.Event()
+        stop = stops[name] = SafeEvent()
         if ending.is_set():  # after the line above: the end of the block may have missed it
             return
         try:

@@ -13,6 +13,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, NoReturn
 
+from headwater.concurrency.locks import SafeEvent
+
 STOPS = (signal.SIGTERM, signal.SIGINT)
 _LONGEST_SLEEP_S = 1.0
 
@@ -23,16 +25,13 @@ _wakeup_fds: list[int] = []
 _forking = threading.local()
 
 
-class SignalEvent(threading.Event):
+class SignalEvent(SafeEvent):
     """An event that a signal handler sets while the main thread waits for it.
 
     Handlers run only on the main thread. If the kernel delivers the signal to another thread, as it
     may to one that starts a thread, the main thread is not woken. So it wakes itself each second.
+    The event's lock is reentrant, so the handler may interrupt :meth:`wait`.
     """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._cond = threading.Condition()  # reentrant: the handler may interrupt ``wait``
 
     def wait(self, timeout: float | None = None) -> bool:
         """Whether the event was set within the timeout."""

@@ -7,14 +7,15 @@ import os
 import resource
 import signal
 import sys
-import threading
 from contextlib import suppress
 from typing import NoReturn
+
+from headwater.concurrency.locks import SafeEvent
 
 OPEN_FILES = 10_240
 """The most that every version of macOS grants; its terminals start with 256."""
 
-is_own_program = threading.Event()
+is_own_program = SafeEvent()
 """Set by :func:`prepare_process`."""
 
 _PR_SET_PDEATHSIG, _PR_GET_CHILD_SUBREAPER = 1, 37

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 import random
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from headwater.concurrency.locks import SafeLock
 from headwater.errors import AgentNotFound, HeadwaterError
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.snapshots.encoding import IndexEntry
@@ -60,7 +60,7 @@ class Predictor:
     def __init__(self, recovery: Recovery, clock: Callable[[], float] = time.perf_counter) -> None:
         self._recovery = recovery
         self._clock = clock
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._rates: Rates | None = None
         self._bulk: Rates | None = None
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
+from headwater.concurrency.locks import SafeLock
 from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
 from headwater.log.snapshots.full_and_incremental import INCREMENTAL
 from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
@@ -31,7 +31,7 @@ class SnapshotCache:
         self._limit_bytes = limit_bytes
         self._size_bytes = 0
         self._snapshots: OrderedDict[tuple[int, int], Snapshot] = OrderedDict()
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
 
     def batch(self) -> AbstractContextManager[object]:
         """Hold the lock across many calls. Threads that contend for it in each call pass the GIL

@@ -6,7 +6,6 @@ read again.
 
 from __future__ import annotations
 
-import threading
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
@@ -16,6 +15,7 @@ from typing import NamedTuple
 
 from confluent_kafka import Message
 
+from headwater.concurrency.locks import SafeLock
 from headwater.errors import (
     AgentNotFound,
     PointNotFound,
@@ -55,7 +55,7 @@ class _DeletionMarks:
 
     next_offset: int = 0
     deletions: dict[_MarkKey, Deletion] = field(default_factory=dict)
-    lock: threading.Lock = field(default_factory=threading.Lock)
+    lock: SafeLock = field(default_factory=SafeLock)
 
 
 def last_among(deletions: Iterable[Deletion], *, erasing: bool) -> Deletion | None:

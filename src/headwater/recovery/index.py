@@ -22,6 +22,7 @@ from itertools import chain, islice
 from confluent_kafka import KafkaError, Message, TopicPartition
 
 from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.locks import SafeEvent, SafeLock
 from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
 from headwater.diagnostics.text import suggested
@@ -315,7 +316,7 @@ class PolledIndex:
         """When the last successful read began; minus infinity forces a new one."""
         self._renewed_s = -math.inf
         """When the last renewal ended; infinity while one is pending, so that no second begins."""
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
 
     def lookup(self, keys: Collection[bytes], *, lives: bool = False) -> IndexPartition | None:
         """The current records of some keys. None if the partition has no pages, or if they were
@@ -529,9 +530,9 @@ class IndexFollower:
         self._progress = 0
         """The number of records read, by which :meth:`wait` tells a long read from a stalled one.
         """
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         """Guards the contents of the tails."""
-        self._ready = threading.Event()
+        self._ready = SafeEvent()
         self._failure: HeadwaterError | None = None
         self._loops = LoopThreads()
         # Each restart reads the index anew, so retryable errors back off as far as others.

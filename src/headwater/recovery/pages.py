@@ -7,7 +7,6 @@ formats, and the terms *root*, *run* and *row*. A page or record that is gone ra
 
 from __future__ import annotations
 
-import threading
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
@@ -19,6 +18,7 @@ from typing import NamedTuple
 
 from confluent_kafka import Message
 
+from headwater.concurrency.locks import SafeLock
 from headwater.errors import UndecodableRecord
 from headwater.kafka.consume.overlap import begun, overlap
 from headwater.kafka.consume.reader import ReaderPool, TopicReader
@@ -116,7 +116,7 @@ class _PageCache:
     def __init__(self, most: int) -> None:
         self._most = most
         self._pages: OrderedDict[Hashable, _CachedPage] = OrderedDict()
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
 
     def get(self, places: Mapping[int, Hashable]) -> dict[int, bytes]:
         """The cached pages by offset. ``places`` has the place of each wanted offset."""

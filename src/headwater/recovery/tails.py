@@ -6,7 +6,6 @@ ones of a partition. A process that takes over many agents would read the same t
 
 from __future__ import annotations
 
-import threading
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Collection, Sequence
@@ -15,6 +14,7 @@ from sys import maxsize
 
 from confluent_kafka import Message
 
+from headwater.concurrency.locks import SafeLock
 from headwater.kafka.offsets import offset_of
 
 # Memory of an event besides its value.
@@ -45,7 +45,7 @@ class TailCache:
         """By partition, least recently used first."""
         self._read_until: dict[int, int] = {}
         """Where the last read of each partition ended, whether or not it was cached."""
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
 
     def find(
         self, partition: int, keys: Collection[bytes] | None, start: int, until: int | None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -11,6 +10,7 @@ from itertools import count
 from typing import Any
 from weakref import WeakSet
 
+from headwater.concurrency.locks import SafeLock
 from headwater.config import Config
 from headwater.fleet.records import HOLDS, Route
 from headwater.fleet.routes.derivation import RecordedRoutes, agent_of
@@ -61,7 +61,7 @@ class MemoryCluster:
     def __init__(self, config: Config, now_ms: int) -> None:
         self.config = config
         self.now_ms = self.began_ms = now_ms
-        self.lock = threading.RLock()
+        self.lock = SafeLock()
         self.records: list[MemoryRecord] = []
         self.times: list[int] = []
         """For each record, the value of ``now_ms`` when it was written."""

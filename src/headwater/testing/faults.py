@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 import re
-import threading
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from headwater.concurrency.locks import SafeLock
 from headwater.errors import ConfigError, describe
 from headwater.producer.effects.call_errors import causes_of
 
@@ -46,7 +46,7 @@ class FaultPlan:
         self.struck: list[FaultPoint] = []
         self.later: list[FaultPoint] | None = None
         """If it is a list, it gets the points that were passed since the last fault."""
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
 
     def strikes(self, kind: str, where: str) -> bool:
         """Pass a point; whether a fault is planned for it."""

@@ -15,6 +15,7 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import (
     ElasticThreads,
     check_cancelled,
@@ -77,7 +78,7 @@ class MemoryFleet:
         self._sleep_after_s = sleep_after_s
         self._services = MemoryServices(self)
         self._unrouted: dict[str, None] = {}
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._thread, self._older_threads = threading.current_thread(), set(threading.enumerate())
         self._loop = asyncio.new_event_loop()
         self._loop.set_exception_handler(_report_unless_crash)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
+from headwater.concurrency.locks import SafeLock
 from headwater.log.messages.limits import PermitHolder, PermitQueue, QueueAddress, QueueEntry
 from headwater.node.limits.permit_waits import PermitWaits
 from headwater.producer.limits.tickets import PermitStore, Ticket, is_granted, is_settled, reconcile
@@ -26,7 +26,7 @@ class MemoryPermits(PermitStore):
     def __init__(self, clock: _VirtualClock) -> None:
         super().__init__()
         self._clock = clock
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._queues: dict[QueueAddress, dict[str, Any]] = {}
         self._tickets: list[Ticket] = []
         self._followers: dict[QueueAddress, Callable[[], object]] = {}

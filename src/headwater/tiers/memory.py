@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 from datetime import timedelta
 
 from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.locks import SafeLock
 from headwater.tiers.store import TierEntry
 
 Values = dict[str, tuple[bytes, int]]
 
 _named: dict[str, Values] = {}
-_lock = threading.Lock()
+_lock = SafeLock()
 
 
 class MemoryStore:

@@ -7,7 +7,6 @@ without a record. Its claim names the offset that it must get, so of two claims 
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -16,6 +15,7 @@ import msgspec
 from confluent_kafka import Message
 
 from headwater.concurrency.clock import ClockReading
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
 from headwater.errors import Conflict, Fenced, HeadwaterError
@@ -50,7 +50,7 @@ class UpgradeLock:
         self._timeout_s = config.send_timeout.total_seconds()
         self._writer = open_writer(config, "locking the topics")
         self._reader = Reader(config, clients.POINT_READS)
-        self._mutex = threading.Lock()
+        self._mutex = SafeLock()
         self._next_offset = 0
         self._renewed = ClockReading(-math.inf, -math.inf)
 

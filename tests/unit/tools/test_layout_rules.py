@@ -66,3 +66,18 @@ def test_a_slot_changes_only_through_its_methods(source):
 def test_only_the_kafka_package_owns_these_clients_and_requests(source):
     assert len(list(problems("consumers/a/x.py", source))) == 1
     assert not list(problems("src/headwater/kafka/x.py", source))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "lock = threading.RLock()",
+        "changed = threading.Condition()",
+        "stop = threading.Event()",
+        "self.lock = threading.Lock()\nwith self.lock: pass",
+    ],
+)
+def test_the_library_enters_only_safe_locks(source):
+    (found,) = problems("src/headwater/producer/x.py", source)
+    assert "SafeLock" in found or "locks.py" in found
+    assert not list(problems("src/headwater/producer/x.py", "self.woken = threading.Lock()"))

@@ -45,6 +45,7 @@ from headwater.backup.restore.partial import mend_backup
 from headwater.backup.restore.relocate import Lost, Relocation, pointed_to
 from headwater.backup.view import BackupView
 from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.locks import SafeEvent
 from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import Conflict, CorruptData, NotEmpty
@@ -518,7 +519,7 @@ def _read_ahead[T](items: Generator[T], depth: int) -> Generator[T]:
     Reading mostly waits for brokers; meanwhile the caller can compute.
     """
     line: queue.Queue[T | _End] = queue.Queue(depth)
-    stop = threading.Event()
+    stop = SafeEvent()
 
     def put(item: T | _End) -> None:
         while not stop.is_set():

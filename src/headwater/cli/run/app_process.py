@@ -24,6 +24,7 @@ from headwater.cli.output import say
 from headwater.cli.run.app_settings import keeping_settings
 from headwater.cli.run.node_process import SILENCE_S
 from headwater.cli.run.web import serving_on_loopback
+from headwater.concurrency.locks import SafeEvent
 from headwater.diagnostics.text import FUNCTION_LOG, LogFormatter, keep_loggers_enabled, printable
 from headwater.errors import ConfigError
 from headwater.process.signals import STOPS, exit_now, handling
@@ -169,7 +170,7 @@ class _Ending:
     """Why the node's process ends. Until it ``has_node`` it does so at once, even in an import."""
 
     def __init__(self) -> None:
-        self.stop, self.saved = threading.Event(), threading.Event()
+        self.stop, self.saved = SafeEvent(), SafeEvent()
         self.has_node = False
 
     def on_signal(self, *_: object) -> None:

@@ -16,6 +16,7 @@ from starlette.types import Message, Receive, Scope, Send
 from headwater.client import Client
 from headwater.client.lifetime import close_within
 from headwater.concurrency.forks import closed_in_forks
+from headwater.concurrency.locks import SafeEvent
 from headwater.concurrency.loops import End, LoopThreads
 from headwater.config import Config
 from headwater.config.access import names_loopback
@@ -51,7 +52,7 @@ class WebServer:
         self._types = [cls for each in kinds for cls in getattr(each.kind, "types", ())]
         self._client: Client | None = None
         self._guard: TopicGuard | None = None
-        self._connected = threading.Event()
+        self._connected = SafeEvent()
         self._requests: set[asyncio.Timeout] = set()
 
     def problem(self) -> str:

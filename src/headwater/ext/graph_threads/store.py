@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import logging
 import secrets
-import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -43,6 +42,7 @@ from headwater import (
     Session,
     Unprovable,
 )
+from headwater.concurrency.locks import SafeLock
 from headwater.ext._common import agent_id
 from headwater.ext._unclaimed import without_checkpoints
 from headwater.ext.graph_threads.history import (
@@ -109,7 +109,7 @@ class ThreadStore:
     def __init__(self, connect: Callable[[], Client], codec: BlockCodec, cache_bytes: int) -> None:
         self.connect, self.codec = connect, codec
         self.workers = ThreadPoolExecutor(_WORKERS, "headwater-langgraph")
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._threads: WeakValueDictionary[str, StoredThread] = WeakValueDictionary()
         self._cached: OrderedDict[StoredThread, int] = OrderedDict()
         self._free_bytes = cache_bytes
@@ -211,7 +211,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
         super().__init__(_PATIENCE_S)
         self._store, self.thread_id = store, thread_id
         self._agent_id = agent_id(PREFIX, thread_id)
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._session: Any = None
         self._history: ThreadHistory | None = None
         self._viewed: tuple[ThreadHistory | None, str | None] = None, None
@@ -273,7 +273,8 @@ class StoredThread(GroupCommit[ThreadWrite]):
 
     def evict(self) -> None:
         """Free the memory, unless a call is running."""
-        if self._lock.acquire(blocking=False):
+        # The lock is reentrant, and the running call may be this thread's.
+        if not self._lock.locked() and self._lock.acquire(blocking=False):
             try:
                 self._forget()
             finally:

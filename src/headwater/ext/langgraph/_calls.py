@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import re
-import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
@@ -21,6 +20,7 @@ from typing import Any
 from langchain_core.messages import BaseMessage
 from pydantic import BaseModel
 
+from headwater.concurrency.locks import SafeLock
 from headwater.ext._bounded import bounded
 
 CALL = "__headwater_call"
@@ -42,7 +42,7 @@ class Calls:
         self._known: defaultdict[str, set[int]] = defaultdict(set)
         self._numbers: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
         self._taken: defaultdict[object, set[int]] = defaultdict(set)
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
 
     def add(self, caller: str, number: int, digests: Iterable[str]) -> None:
         """Note a call."""

@@ -22,6 +22,7 @@ from langgraph.types import Interrupt, _validate_resume
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import to_jsonable_python
 
+from headwater.concurrency.locks import SafeLock
 from headwater.ext._bounded import bounded
 from headwater.ext._common import incompatible
 
@@ -105,7 +106,7 @@ class Questionnaire:
         self.refusal = ""
         self.has_ended = False
         """From then on, a coroutine that its task has left behind gets no answer."""
-        self.lock = threading.RLock()
+        self.lock = SafeLock()
         self._tasks: dict[str, TaskAnswers] = {}
         self._askers: dict[str, AskingTask] = {}
         self._forwarded: set[Question] = set()

@@ -6,7 +6,6 @@ An agent's labels are a Route of their own (`LABELS`), so that every release can
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ from typing import NamedTuple
 from confluent_kafka import Message
 
 from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import together
 from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
@@ -109,7 +109,7 @@ class RoutesTopic:
         self._readers = readers
         self._known: tuple[str | None, float] = None, -math.inf
         self._failure: tuple[str, float] = "", -math.inf
-        self._asking = threading.RLock()
+        self._asking = SafeLock()
 
     def identity(self) -> str | None:
         """Its id; None if there is none now. Concurrent callers share a request, and its error."""
@@ -185,7 +185,7 @@ class _PartitionCopy:
     routes: RouteTable = field(default_factory=lambda: RouteTable(with_labels=True))
     cursor: RoutesCursor | None = None
     read_s: float = -math.inf
-    lock: threading.RLock = field(default_factory=threading.RLock)
+    lock: SafeLock = field(default_factory=SafeLock)
     has_gap: bool = False
     """Whether ``routes`` lacks older records."""
     keeps_all: bool = False
@@ -210,7 +210,7 @@ class AgentDirectory:
         self._check_clock: Callable[[], object] = lambda: None
         """That of the sender, once there is one."""
         self._warm: set[tuple[str, str | None]] = set()
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
 
     def open(self) -> None:
         """Connect the producer, and look its topics up. Errors are left to the calls."""

@@ -22,6 +22,7 @@ from weakref import ref
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.locks import SafeEvent, SafeLock
 from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, SessionClosed, UndecodableRecord
@@ -243,7 +244,7 @@ class EventFollower:
         self._topic = config.topic("events")
         self._guard = guard_of(config)
         self._round_trips = round_trips_of(config)
-        self.lock = threading.Lock()
+        self.lock = SafeLock()
         self.numbers = itertools.count()
         self.ended: deque[tuple[_FollowedPartition, bytes, int]] = deque()
         self.failure: HeadwaterError | None = None
@@ -257,7 +258,7 @@ class EventFollower:
         self._tuning = _RELAXED
         self._has_news = self._doubts_leaders = False
         self._sweep_s = self._aged_s = self._active_s = self._crowded_until_s = -inf
-        self._awaited = threading.Event()
+        self._awaited = SafeEvent()
         self._loops = LoopThreads()
 
     def subscribe(

@@ -9,7 +9,6 @@ Each has a thread and a socket for every broker that it uses: 50 to 70 threads w
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
@@ -18,6 +17,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, TypeVar
 
+from headwater.concurrency.locks import SafeCondition
 from headwater.concurrency.threads import complete, together
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ class Lockstep:
     """
 
     def __init__(self) -> None:
-        self._changed = threading.Condition()
+        self._changed = SafeCondition()
         self._running, self._sending = 1, 0
         self._unsent: list[_SharedRead] = []
 

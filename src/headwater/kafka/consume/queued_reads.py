@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from headwater.concurrency.locks import SafeEvent, SafeLock
 from headwater.concurrency.threads import check_cancelled
 from headwater.errors import HeadwaterError, Unavailable
 
@@ -23,7 +24,7 @@ class _ReadGroup:
     kind: Hashable
     asked: dict[int, Any] = field(default_factory=dict)
     leader: int = field(default_factory=threading.get_ident)
-    has_ended: threading.Event = field(default_factory=threading.Event)
+    has_ended: threading.Event = field(default_factory=SafeEvent)
     outcome: Mapping[int, Any] | Unavailable | None = None
     """Stays None if its leader is interrupted."""
 
@@ -42,7 +43,7 @@ class QueuedReads:
         self._timeout_s = timeout_s
         self._unanswered: set[tuple[str, int]] = set()
         """By topic and partition. Their brokers may be frozen, and must not hold up other reads."""
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._unsent: dict[_ReadGroup, None] = {}
 
     def share(

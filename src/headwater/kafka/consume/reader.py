@@ -16,6 +16,7 @@ from weakref import WeakSet
 
 from confluent_kafka import Message
 
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.concurrency.threads import check_cancelled, together
 from headwater.config import Config
@@ -121,7 +122,7 @@ class ReaderPool:
         self._config = config
         self._tuning = tuning
         self._trips = round_trips_of(config)
-        self._lock = threading.RLock()  # a generator's destructor may return a reader
+        self._lock = SafeLock()  # a generator's destructor may return a reader
         self._slots: WeakSet[_PoolSlot] = WeakSet()
         self._idle: deque[_PoolSlot] = deque()
         self._waiting: deque[queue.SimpleQueue[_PoolSlot]] = deque()

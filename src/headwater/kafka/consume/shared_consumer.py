@@ -15,6 +15,7 @@ from typing import Any
 
 from confluent_kafka import KafkaError, Message, TopicPartition
 
+from headwater.concurrency.locks import SafeCondition, SafeEvent
 from headwater.concurrency.loops import End, LoopThreads
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError
@@ -39,7 +40,7 @@ class TopicQueue:
         """The partitions of which neither a record nor the end has come."""
         self.size_bytes = 0
         self._batches: deque[tuple[list[Message], int]] = deque()
-        self._changed = threading.Condition(threading.Lock())
+        self._changed = SafeCondition()
         self._error: HeadwaterError | None = None
 
     def put(self, batch: list[Message]) -> None:
@@ -86,7 +87,7 @@ class SharedConsumer:
     def __init__(
         self, config: Config, tuning: dict[str, Any], queued_bytes: int = _QUEUED_BYTES
     ) -> None:
-        self.arrived = threading.Event()
+        self.arrived = SafeEvent()
         """Set whenever a queue gets messages or an error."""
         self.overrides: Callable[[], dict[str, Any]] = lambda: {}  # noqa: PIE807
         """Returns what is added to the tuning for now. Each change costs a new client."""

@@ -17,6 +17,7 @@ from datetime import timedelta
 
 from confluent_kafka import Message
 
+from headwater.concurrency.locks import SafeLock
 from headwater.config import Config
 from headwater.encryption import DataKey, Keyring, WrappedKey, keyring_of
 from headwater.encryption.keyring import RETRY_S
@@ -95,7 +96,7 @@ class DataKeys:
         self._config, self._new_scanner = config, new_scanner
         self._stored: dict[bytes, StoredKey] = {}
         self._sealer: RecordSealer | None = None
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._due_s = math.inf
         self._failures: dict[bytes, tuple[float, str]] = {}
 

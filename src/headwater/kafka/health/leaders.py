@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 import time
 from typing import Any
 
@@ -17,6 +16,7 @@ from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import TopicMetadata
 
 from headwater.concurrency.clock import jittered
+from headwater.concurrency.locks import SafeLock
 from headwater.kafka.health.round_trips import REQUEST_TIMEOUT_S, Latency, RoundTrips
 
 log = logging.getLogger("headwater.kafka")
@@ -107,7 +107,7 @@ class LeaderSearch:
         self._client = client
         self._waits = Latency()
         """Of writes and fetches, which can be slow on a broker that answers others at once."""
-        self._asking = threading.RLock()
+        self._asking = SafeLock()
         self._due_s = self._under_way_until_s = -math.inf
 
     def answered(self, seconds: float) -> None:

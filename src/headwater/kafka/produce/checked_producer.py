@@ -8,7 +8,6 @@ not in the log. See docs/decisions/kafka.md.
 from __future__ import annotations
 
 import math
-import threading
 import time
 import weakref
 from collections import deque
@@ -21,6 +20,7 @@ from confluent_kafka import KafkaError, KafkaException, Message
 from confluent_kafka.cimpl import Producer
 
 from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.locks import SafeLock
 from headwater.errors import HeadwaterError
 from headwater.kafka.errors import CLOSED, NO_OFFSET, ResentEnd
 from headwater.kafka.headers import with_headers
@@ -130,7 +130,7 @@ class CheckedProducer:
         self._holds = "transactional.id" not in properties
         self._timeout_s = float(properties["message.timeout.ms"]) / 1000 or math.inf
         self._max_bytes = int(properties["queue.buffering.max.kbytes"]) * 1024
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._lanes: dict[tuple[str, int], _Lane] = {}
         self._holding: dict[_Lane, int] = {}
         """The lanes that hold records, and the bytes that each has taken since it was empty."""

@@ -24,6 +24,7 @@ from typing import NoReturn
 from weakref import WeakSet
 
 from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.renewal import Renewal
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, TopicsReplaced
@@ -74,7 +75,7 @@ class TopicGuard:
         self.positions_checked_s: dict[int, float] = {}
         """When each partition last passed its `PositionCheck`."""
         self._config = config
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._users: WeakSet[object] = WeakSet()
         self._admin = clients.LastingAdmin(config)
         self._asked: AskedIds | None = None

@@ -6,13 +6,13 @@ connect more than ten times.
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from headwater.concurrency.locks import SafeLock
 from headwater.config import Config
 
 _START_S = 10.0
@@ -27,7 +27,7 @@ class _Named(Protocol):
 class _CheckedTopics:
     until_s: float
     names: set[tuple[str, str]] = field(default_factory=set)
-    lock: threading.Lock = field(default_factory=threading.Lock)
+    lock: SafeLock = field(default_factory=SafeLock)
 
 
 _active: list[_CheckedTopics] = []

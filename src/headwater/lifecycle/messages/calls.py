@@ -45,6 +45,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.staged import Staged, alone, apart
 from headwater.concurrency.threads import ElasticThreads, call_within, task_within
 from headwater.errors import (
@@ -121,7 +122,7 @@ class AgentCalls:
         self.threads = ElasticThreads(_THREADS, "headwater-replies")
         self.status_threads = ElasticThreads(_STATUS_THREADS, "headwater-timeouts")
         """Separate, so that a burst of timeouts does not hold up the replies to other calls."""
-        self.lock = threading.RLock()
+        self.lock = SafeLock()
         self.readers: dict[str, ReplyReader] = {}
 
     @contextmanager

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable
 
+from headwater.concurrency.locks import SafeLock
 from headwater.diagnostics.text import Throttle
 from headwater.node.host import AgentHost
 from headwater.node.steps.agent_slot import AgentSlot
@@ -71,7 +71,7 @@ class WorkAdmission:
         self.rate = math.inf
         """The limit per second for steps; and separately for claims, starts, deliveries, and the
         first steps of agents that come from another node."""
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._queue: OrderedDict[AgentSlot, None] = OrderedDict()
         self._steps = TokenBucket(_STEP_BURST_S)
         self._claims, self._starts, self._deliveries = (TokenBucket(_BURST_S) for _ in range(3))

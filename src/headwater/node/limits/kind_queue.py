@@ -37,7 +37,6 @@ Notes:
 from __future__ import annotations
 
 import math
-import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -45,6 +44,7 @@ from heapq import heapify, heappop, heappush
 from itertools import islice
 
 from headwater.concurrency.clock import Clock
+from headwater.concurrency.locks import SafeLock
 from headwater.fleet.records import Route
 from headwater.log.messages.limits import (
     ANY_NUMBER,
@@ -178,7 +178,7 @@ class KindQueue:
         self._permits, self._on_change = permits, on_change
         self._address = kind_address(kind.name)
         self._allowance = Allowance(kind.max_running or ANY_NUMBER)
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._waiters: set[PlaceWaiter] = set()
         """Each of them is in one of the next four."""
         self._unread: OrderedDict[PlaceWaiter, None] = OrderedDict()

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from headwater.concurrency.clock import Clock, wall_ms
+from headwater.concurrency.locks import SafeEvent, SafeLock
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes.assignment import Assignment
@@ -42,13 +43,13 @@ class QueuePlaces:
         self, life: Lifecycle, kinds: Mapping[str, AgentKind], clock: Clock, wiring: HostWiring
     ) -> None:
         self._life, self._clock, self._wiring = life, clock, wiring
-        self.changed, self._has_unread = threading.Event(), threading.Event()
+        self.changed, self._has_unread = SafeEvent(), SafeEvent()
         self.queues = {
             kind.name: KindQueue(kind, life.context.permits, clock, self.changed.set)
             for kind in kinds.values()
             if kind.max_running or kind.max_running_per_label
         }
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._routed: dict[str, tuple[KindQueue, PlaceWaiter]] = {}
         self._passed_over: dict[tuple[str, str | None], float] = {}
         self.now_ms: Callable[[], int] = wall_ms

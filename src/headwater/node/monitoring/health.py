@@ -16,6 +16,7 @@ from aiohttp import ClientError, ClientSession, ClientTimeout, TCPConnector, web
 
 from headwater.concurrency.clock import suspended_clock, wall_ms
 from headwater.concurrency.forks import closed_in_forks
+from headwater.concurrency.locks import SafeEvent
 from headwater.concurrency.threads import WakeUp
 from headwater.config import Config
 from headwater.config.convert import as_address
@@ -84,7 +85,7 @@ class HealthEndpoint:
         self._interval_s = config.timing.heartbeat.total_seconds() * 2
         self._address = ""
         self._problem: Exception | None = None
-        self._bound = threading.Event()
+        self._bound = SafeEvent()
         self._peers: dict[str, PeerHealth] = {}
         self._next_peer = 0
         self._woken = WakeUp()

@@ -38,6 +38,7 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from headwater.concurrency.clock import back_off, jittered, suspended_clock
+from headwater.concurrency.locks import SafeEvent, SafeLock
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes.derivation import route_without_node
@@ -160,7 +161,7 @@ class PendingStarts:
         """The kind that was served last comes last."""
         self._retries: list[tuple[float, str]] = []
         self._congested, self._attempted_s = (-math.inf, set[str]()), -math.inf
-        self._lock, self._requested = threading.Lock(), threading.Event()
+        self._lock, self._requested = SafeLock(), SafeEvent()
         host.places.on_granted, host.places.on_exempt = self._requested.set, self._exempt
 
     def take(self, agent_id: str, route: Route | None) -> None:

@@ -33,6 +33,7 @@ from types import MappingProxyType
 
 from msgspec.structs import replace
 
+from headwater.concurrency.locks import SafeEvent
 from headwater.diagnostics.text import Content
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import NodeMode, Route, RouteStatus
@@ -68,7 +69,7 @@ class Reclaimer:
         self._admit = admit
         self._lost: dict[str, str] = {}
         """The agents that were not claimed again since the lease was restored, and why."""
-        self._wake = threading.Event()
+        self._wake = SafeEvent()
         self._fenced_ms: int | None = None
 
     def wake(self) -> None:

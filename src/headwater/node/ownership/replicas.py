@@ -29,6 +29,7 @@ from math import inf
 from headwater.client import Client
 from headwater.client.internals import lifecycle_of
 from headwater.concurrency.clock import back_off, suspended_clock
+from headwater.concurrency.locks import SafeLock
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import Route
 from headwater.fleet.routes.assignment import Assignment
@@ -64,7 +65,7 @@ class WarmReplicas:
         self._fleet = fleet
         self._limit = limit
         self._replica = StandbyAgents(self._recovery, limit_bytes)
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._wanted_since: dict[str, float] = {}
         self._failures: dict[str, int] = {}
         self._roster: dict[str, frozenset[str]] | None = None

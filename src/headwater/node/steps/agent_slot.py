@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from headwater.concurrency.clock import Clock, back_off, suspended_clock, wall_ms
+from headwater.concurrency.locks import SafeCondition
 from headwater.concurrency.staged import Staged, apart
 from headwater.diagnostics.text import clean_text
 from headwater.errors import SessionClosed
@@ -86,7 +87,7 @@ class AgentSlot:
         self.agent_id = agent_id
         self.kind = kind
         self._checks, self._clock = checks, clock
-        self._lock, self._releasing = threading.Condition(), threading.Lock()
+        self._lock, self._releasing = SafeCondition(), threading.Lock()
         self._position = (0, 0, 0)
         self._newest_stop: Callable[[], int] | None = None
         """From a failed step to the next one, if the agent has read its inbox."""

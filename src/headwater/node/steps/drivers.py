@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import ElasticThreads, complete
 from headwater.node.background import DueTasks
 from headwater.node.hosted import AgentKind
@@ -63,7 +64,7 @@ class RunThreads(ThreadPoolExecutor):
     def __init__(self) -> None:
         super().__init__()
         self._pool = ElasticThreads(sys.maxsize, "headwater-step-call")
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._calls: dict[AgentRun | None, _RunCalls] = {}
 
     @property
@@ -318,7 +319,7 @@ class StepThreads(DueTasks):
     """
 
     def __init__(
-        self, limit: int, name: str, lock: threading.RLock, kinds: Iterable[AgentKind] = ()
+        self, limit: int, name: str, lock: SafeLock, kinds: Iterable[AgentKind] = ()
     ) -> None:
         super().__init__(limit, name, lock)
         plain = [each for each in kinds if not each.is_async]
@@ -401,7 +402,7 @@ class ThreadStepDriver:
 
     def __init__(self, on_end: OnStepEnd, limit: int, kinds: Iterable[AgentKind] = ()) -> None:
         self._on_end = on_end
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._pool = StepThreads(limit, "headwater-step", self._lock, kinds)
         self._own_pool = StepThreads(_OWN_THREADS, "headwater-own-step", self._lock)
         self._stuck: set[AgentRun] = set()

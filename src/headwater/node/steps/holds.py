@@ -7,13 +7,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import wait_until
 from headwater.errors import HeadwaterError, SessionClosed, Unavailable
 from headwater.fleet.clients import partitions_of
@@ -52,7 +52,7 @@ class NodeHolds:
     ) -> None:
         self._host, self._tasks = host, tasks
         self._records, self._has_read = records, has_read
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._decoded: Mapping[str, Route] = {}
         self._holds: dict[str, StepHold] = {}
         self._epochs: dict[str, int] = {}

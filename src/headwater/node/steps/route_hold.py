@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable, Mapping
 
+from headwater.concurrency.locks import SafeLock
 from headwater.node.background import TaskPool
 from headwater.node.outbox import Outbox
 from headwater.node.steps.agent_slot import AgentSlot
@@ -28,7 +28,7 @@ class RouteHold:
         self._unclaimed = dict(slots) if timeout_s > _TOGETHER_S else {}
         self._ready = [] if self._unclaimed else list(slots.values())
         self._outbox, self._tasks, self._unhold = outbox, tasks, unhold
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
 
     def claimed(self, agent_id: str) -> None:
         """An agent's claim has ended, and its route is on its way if it has succeeded."""

@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.locks import SafeEvent
 from headwater.errors import SessionClosed
 from headwater.fleet.components import agent_component
 from headwater.node.debugger import is_debugging
@@ -64,7 +65,7 @@ class NodeWatchdog:
         self._guard = guard
         self._tick, self._is_needed = tick, is_needed
         self._max_delay_s = lease.lease_ms / 2000
-        self._wake = threading.Event()
+        self._wake = SafeEvent()
         self._is_deadline_near = False
         deadlines_s = (kind.deadline_s for kind in host.kinds.values())
         self._idle_tick_s = max(_TICK_S, min(_IDLE_TICK_S, lease.lease_ms / 6000, *deadlines_s))

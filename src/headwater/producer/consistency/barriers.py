@@ -6,12 +6,12 @@ end offset that a leader reports gives no such guarantee, since an isolated brok
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Iterable
 from math import inf
 
 from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import pause
 from headwater.errors import HeadwaterError, Unavailable
 from headwater.kafka.errors import UnprovenDelivery
@@ -45,7 +45,7 @@ class Barriers:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._ends: SeenEnds = {}
         self._sent: dict[int, tuple[Barrier, ...]] = {}
         """For each partition the newest barrier, then the last acknowledged ones before it."""

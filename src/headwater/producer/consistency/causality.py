@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable, Iterator
 
 from confluent_kafka import KafkaError, Message
 
 from headwater.concurrency.clock import Clock, suspended_clock
+from headwater.concurrency.locks import SafeLock
 from headwater.log.causal_past import PAST_HEADER, CausalPast
 from headwater.recovery import Failed, Recovered
 
@@ -24,7 +24,7 @@ class Causality:
 
     def __init__(self, clock: Clock = suspended_clock) -> None:
         self._clock = clock
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._carried: dict[int, CausalPast] = {}
         """For each partition, the past that an acknowledged record there has carried."""
         self.past = _NOTHING

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import Caller, current_caller
 from headwater.diagnostics.text import Content
 from headwater.producer.effects.failed_calls import FailedCalls
@@ -33,7 +34,7 @@ class StepAttempt:
 
     def __init__(self, agent_id: str) -> None:
         self._agent_id = agent_id
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._main: Caller = threading.main_thread()
         """The thread or task that runs the step."""
         self.is_scoped = False

@@ -30,11 +30,11 @@ Notes:
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import chain, repeat
 
+from headwater.concurrency.locks import SafeLock
 from headwater.diagnostics.text import Content
 from headwater.producer.effects.call_errors import causes_of, is_alike
 from headwater.state.runtime.ledger_notes import AttemptNote, FailedCall, Reliance, Token
@@ -107,7 +107,7 @@ class FailedCalls:
     ``write`` gets the recorded failures of a key whenever they may have changed.
     """
 
-    def __init__(self, agent_id: str, lock: threading.RLock, write: WriteNote) -> None:
+    def __init__(self, agent_id: str, lock: SafeLock, write: WriteNote) -> None:
         self._agent_id = agent_id
         self._lock = lock
         self._write = write

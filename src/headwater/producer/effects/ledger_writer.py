@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import sys
-import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -17,6 +16,7 @@ from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import current_caller
 from headwater.config import Config
 from headwater.config.levels import WEAK, Level
@@ -248,7 +248,7 @@ class SessionEffects:
         """How often :meth:`restart` was called."""
 
         # Running calls.
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         # Weak: an exception from a signal can come between a block's beginning and its end.
         self._mutexes: WeakValueDictionary[str, KeyMutex] = WeakValueDictionary()
         self.before_call: list[Callable[[], None]] = []

@@ -20,6 +20,7 @@ from itertools import takewhile
 from operator import attrgetter
 
 from headwater.concurrency.clock import back_off, wall_ms
+from headwater.concurrency.locks import SafeEvent, SafeLock
 from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.diagnostics.text import Throttle, error_text
 from headwater.errors import ConfigError, HeadwaterError, SessionClosed, TerminalError, Unavailable
@@ -72,7 +73,7 @@ class Permits(PermitStore):
         super().__init__()
         self._get_context = context
         self.heartbeats: HeartbeatTracker | None = None
-        self.lock = threading.RLock()
+        self.lock = SafeLock()
         """Guards all tickets and writers. Reentrant, since a destructor may end a block."""
         self.writers: dict[str, LimitWriter] = {}
         """By the id of a limit's state."""
@@ -329,7 +330,7 @@ class LimitWriter:
         self._permits = permits
         self._state_id = state_id
         self._timeout_s = permits.context.config.send_timeout.total_seconds()
-        self.wake = threading.Event()
+        self.wake = SafeEvent()
         who = Claimant(agent_id=state_id, session_id="limit", request_id=None)
         self._state = Appender(permits.context, who, self._timeout_s, self.wake.set)
         self.tickets: dict[str, dict[Ticket, None]] = {}

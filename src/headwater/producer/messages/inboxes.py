@@ -47,6 +47,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
+from headwater.concurrency.locks import SafeCondition, SafeLock
 from headwater.concurrency.loops import LoopThreads, Restart, as_headwater_error
 from headwater.concurrency.staged import Staged, alone
 from headwater.config import Config
@@ -221,7 +222,7 @@ class Inboxes:
 
     def __init__(self, context: Callable[[], Context]) -> None:
         self._get_context = context
-        self._changed = threading.Condition()
+        self._changed = SafeCondition()
         self._writers: OrderedDict[str, InboxWriter] = OrderedDict()
         """By agent id, the least recently used first."""
         self._to_read: dict[FollowedInbox, None] = {}
@@ -563,7 +564,7 @@ class FollowedInbox:
         self._agent_id = agent_id
         self.offset = 0
         """The session has to see all records below this offset."""
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         """Guards ``copy``. It is held during reads, so calls that must not block only try it."""
         self._read_until = -1
         """``copy.messages`` has at least the records below this offset; -1 until it is loaded."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
@@ -10,6 +9,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Protocol
 
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.staged import Staged
 from headwater.concurrency.threads import in_session_thread
 from headwater.errors import HeadwaterError
@@ -221,7 +221,7 @@ class SessionInbox:
         """The feed has to include all records below this offset."""
         self._feed: InboxFeed | None = None
         self._listeners: dict[object, Notify] = {}
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
 
     @property
     def is_used(self) -> bool:

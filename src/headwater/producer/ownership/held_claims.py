@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from headwater.concurrency.clock import back_off, wall_ms
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
 from headwater.errors import HeadwaterError
@@ -67,7 +68,7 @@ class Claims:
         """Hands claims to the thread, with their agent's id. None asks the thread to end."""
         self._unreleased: dict[str, _UnusedClaims] = {}
         """By agent id. Only the thread uses this."""
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._heads: HeadsOnly | None = None
         """The thread's reader while it reads, so that :meth:`close` can interrupt it."""
         self._loops = LoopThreads()

@@ -32,6 +32,7 @@ from typing import Any, NamedTuple
 from confluent_kafka import KafkaError, KafkaException, Message
 
 from headwater.concurrency.clock import Clock, next_in_phase, suspended_clock, wall_ms, wall_s
+from headwater.concurrency.locks import SafeEvent, SafeLock
 from headwater.concurrency.threads import check_cancelled, together
 from headwater.config import Config
 from headwater.diagnostics.text import Throttle, error_text
@@ -91,7 +92,7 @@ class LeaseClock:
     def __init__(self, lease_s: float, clock: Clock = suspended_clock) -> None:
         self._lease_s = lease_s
         self._clock = clock
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self.term = LeaseTerm(0, float("-inf"))
 
     def now(self) -> float:
@@ -175,7 +176,7 @@ class Heartbeats:
         """Why the last heartbeat was not acknowledged."""
         self._in_flight_s: list[float] = []
         """When each heartbeat was sent that has no delivery report yet."""
-        self._acknowledgement = threading.Event()
+        self._acknowledgement = SafeEvent()
         """Set at each acknowledgement. Its waiters clear it, and also poll."""
         self._longest_pause_s = math.inf
         self._interval_share = 1.0
@@ -185,9 +186,9 @@ class Heartbeats:
         self._renewed_after_s = 0.0
         """How old the lease was when it was last renewed."""
         self._warnings = Throttle(_WARN_EVERY_S)
-        self._stop = threading.Event()
+        self._stop = SafeEvent()
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in a signal's handler
-        self._start_lock = threading.Lock()
+        self._start_lock = SafeLock()
         self._thread: threading.Thread | None = None
         self.throttling: Throttling = Throttling()
         # Heartbeats have their own client and client id, so that neither a backlog of changes nor
@@ -415,7 +416,7 @@ class HeartbeatCarrier(Heartbeats):
     def __init__(self, config: Config, **properties: Any) -> None:
         super().__init__(config, linger_ms=_LINGER_MS, **properties)
         self._services: list[Heartbeats] = []
-        self._services_lock = threading.Lock()
+        self._services_lock = SafeLock()
 
     def add(self, service: Heartbeats) -> None:
         """Begin to send a service's heartbeats, the first one at once."""

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.loops import LoopThreads, as_headwater_error
 from headwater.errors import HeadwaterError, SessionClosed, Unavailable
 from headwater.producer.ownership.heartbeats import HeartbeatReader, HeartbeatTracker
@@ -62,7 +63,7 @@ class OwnerWatch:
         """A tracker that a node feeds anyway. If it is set, claims use it instead of this watch."""
         self._recovery = recovery
         self._lease = lease
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._threads = LoopThreads()
         self._period: WatchPeriod | None = None
 

@@ -7,7 +7,6 @@ process's threads into one attempt, so that they do not conflict with each other
 from __future__ import annotations
 
 import secrets
-import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
@@ -18,6 +17,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from headwater.concurrency.clock import back_off
+from headwater.concurrency.locks import SafeCondition
 from headwater.concurrency.staged import Staged, apart, in_batch
 from headwater.concurrency.threads import check_cancelled, pause
 from headwater.errors import HeadwaterError
@@ -128,7 +128,7 @@ class GroupCommit[W](ABC):
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._changed = threading.Condition()
+        self._changed = SafeCondition()
         """Guards the fields below, and wakes waiting callers."""
         self._waiting: list[QueuedWrite[W]] = []
         self._batch: Sequence[QueuedWrite[W]] = ()

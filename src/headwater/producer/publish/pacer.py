@@ -7,12 +7,12 @@ docs/decisions/kafka.md.
 from __future__ import annotations
 
 import math
-import threading
 import time
 from typing import NamedTuple
 
 from confluent_kafka import KafkaError, Message
 
+from headwater.concurrency.locks import SafeLock
 from headwater.kafka.health.quotas import Throttling
 from headwater.producer.consistency.causality import Delivered
 
@@ -49,7 +49,7 @@ class Pacer:
         self._heartbeats = heartbeats
         self._lease_s = lease_s
         self._bearable_s = lease_s * _LEASE_SHARE
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._in_flight: dict[object, int] = {}
         """The size of each paced record that has no delivery report yet."""
         self._sent_s = -math.inf

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from enum import Enum
 
 from confluent_kafka import KafkaError, Message
 
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import Caller
 from headwater.kafka.errors import NO_OFFSET
 from headwater.kafka.offsets import offset_of
@@ -155,7 +155,7 @@ class InFlightRecords:
         self._on_rewound = on_rewound
         self._lease = lease
         self._generation = generation
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self.queue: deque[PendingRecord] = deque()
         self.doubt: PendingRecord | None = None
         self.interrupted = interrupted

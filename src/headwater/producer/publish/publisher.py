@@ -12,6 +12,7 @@ from functools import partial
 
 from confluent_kafka import KafkaError, KafkaException, Message
 
+from headwater.concurrency.locks import SafeEvent
 from headwater.concurrency.threads import CallCancelled, check_cancelled, is_cancelled, waker
 from headwater.config import Config
 from headwater.errors import HeadwaterError, Unavailable
@@ -63,11 +64,11 @@ class Publisher:
         )
         self._search = clients.leader_search(config, self._producer)
         self._clock = ClockGuard(config, self._producer)
-        self._busy = threading.Event()
+        self._busy = SafeEvent()
         """Set while records may be in flight. The publisher's thread sleeps while it is clear."""
-        self._hurry = threading.Event()
+        self._hurry = SafeEvent()
         """Wakes the publisher's thread when a task begins to wait."""
-        self._stop = threading.Event()
+        self._stop = SafeEvent()
         # These two are sets, because adding and removing is atomic. A count that an exception left
         # one too high would keep this publisher from reporting deliveries.
         self._waiting: set[object] = set()

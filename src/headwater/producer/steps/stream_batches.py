@@ -9,6 +9,7 @@ from collections.abc import Callable, Hashable
 from contextvars import Context
 from functools import partial
 
+from headwater.concurrency.locks import SafeLock
 from headwater.config.levels import WEAK
 from headwater.errors import HeadwaterError
 from headwater.producer.sessions.change import Change
@@ -30,7 +31,7 @@ class StreamBatches[K: Hashable]:
     ) -> None:
         self._change = partial(change, level=WEAK)
         self._put = put
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._pieces: dict[K, list[str]] = {}
         """The pieces that are not sent yet, by draft."""
         self._begun: set[K] = set()

@@ -31,6 +31,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import WakeUp
 from headwater.config import Config
 from headwater.diagnostics.text import Throttle
@@ -225,7 +226,7 @@ _step: ContextVar[StepWaits | None] = ContextVar("headwater_step", default=None)
 
 _blocked: dict[_AgentAddress, _BlockedStep] = {}
 """The blocked steps of this process, by the address of their own agent."""
-_blocked_lock = threading.Lock()
+_blocked_lock = SafeLock()
 
 
 def _address(config: Config, agent_id: str) -> _AgentAddress:

@@ -6,7 +6,6 @@ consumer still has the partition, or that no other member has consumed the messa
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from itertools import pairwise
@@ -14,6 +13,7 @@ from typing import NoReturn
 
 from confluent_kafka import Consumer, Message, TopicPartition
 
+from headwater.concurrency.locks import SafeLock
 from headwater.errors import ChangeRejected, InputRevoked
 from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.offsets import offset_of
@@ -32,7 +32,7 @@ class InputGaps:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._gaps: deque[tuple[InputPartition, range]] = deque(maxlen=_MOST_GAPS)
         """The newest gaps, each with its partition."""
         self._refusals: deque[object] = deque(maxlen=_MOST_GAPS)

@@ -27,6 +27,7 @@ from weakref import WeakValueDictionary
 from confluent_kafka import Consumer, Message
 
 from headwater.concurrency.clock import back_offs
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import check_cancelled, pause
 from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
@@ -263,7 +264,7 @@ class TransactionWriters:
         self._closed = False
         self._existing_topics: set[str] = set()
         self.gaps = InputGaps()
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._mutexes: WeakValueDictionary[object, _CommitMutex] = WeakValueDictionary()
         context.recovery.transactions.end = self.end
 
@@ -420,9 +421,9 @@ class Transaction:
         """Whether the commit has begun, or the transaction was abandoned. Nothing can be added."""
         self._has_left = False
         """Whether :meth:`abandon` has begun to take back the members' drafts."""
-        self._end_lock = threading.RLock()
+        self._end_lock = SafeLock()
         """Makes sure that no member is added once the transaction has ended."""
-        self._join_lock = threading.RLock()
+        self._join_lock = SafeLock()
         """Lets one thread at a time join a session, so that each is joined only once."""
         self.committed: bool | None = None
         """Whether the transaction counts; None before its end, and while that is not known."""

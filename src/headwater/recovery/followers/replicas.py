@@ -13,6 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.concurrency.threads import ElasticThreads, check_cancelled
 from headwater.errors import HeadwaterError, RetryableError, TooStale
@@ -78,7 +79,7 @@ class _HeldAgent:
     """Set while records are folded, so it stays set if an exception ends that early."""
     job: Future[None] | None = None
     """A fold that waits for the brokers, on another thread."""
-    lock: threading.Lock = field(default_factory=threading.Lock)
+    lock: SafeLock = field(default_factory=SafeLock)
 
 
 class StateReplicas:
@@ -99,7 +100,7 @@ class StateReplicas:
         self._recovery = recovery
         self._limit_bytes = limit_bytes
         self._standby = standby
-        self._lock = threading.RLock()
+        self._lock = SafeLock()
         self._held: dict[str, _HeldAgent] = {}
         self._due: dict[str, None] = {}
         """An ordered set of the agents that may have new records, for the background thread."""

@@ -38,9 +38,9 @@ Notes:
 
 from __future__ import annotations
 
-import threading
 from typing import NamedTuple
 
+from headwater.concurrency.locks import SafeLock
 from headwater.kafka.consume.transaction_outcomes import headers_of
 from headwater.kafka.offsets import offset_of
 from headwater.log.fold import Admission
@@ -71,7 +71,7 @@ class TimelineReader:
         self._partition = recovery.partition_of(agent_id)
         self._key = agent_id.encode()
         self._keys = {self._key, inbox_id(agent_id, recovery.partitions).encode()}
-        self._lock = threading.Lock()
+        self._lock = SafeLock()
         self._progress: _TimelineProgress | None = None
 
     def read(self) -> list[Activity]:
