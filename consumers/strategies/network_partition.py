@@ -385,7 +385,9 @@ def _differing(context: RecoveryContext, node_id: str, replies: AgentReplies) ->
 
 
 def _present_nodes(context: RecoveryContext) -> set[str]:
-    """The nodes that are expected to reply. The others have stopped or failed."""
+    """The nodes that are expected to reply. The others have stopped, or they have failed and their
+    own recoveries move their agents.
+    """
     nodes = context.fleet.nodes()
     return {node.node_id for node in nodes if node.present and node.mode is not NodeMode.STOPPED}
 

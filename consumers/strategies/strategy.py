@@ -17,7 +17,9 @@ log = logging.getLogger("headwater.strategies")
 
 ENTRY_POINTS = "headwater.strategies"
 _BUILT_IN_PRIORITY = 100
-"""The priority of every built-in strategy in :func:`choose`. Its own only orders recoveries."""
+"""The priority of every built-in strategy in :func:`choose`. The attribute ``priority`` of such a
+strategy only orders waiting recoveries.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
