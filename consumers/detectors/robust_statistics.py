@@ -21,8 +21,6 @@ def spread(values: Sequence[float]) -> tuple[float, float]:
     return middle, _MAD_TO_DEVIATION * median(abs(value - middle) for value in values)
 
 
-
-
 def slope(points: Sequence[tuple[float, float]]) -> float:
     """The median slope between all pairs of points (x, y), which tolerates 29 % of outliers; 0
     without two different x.
