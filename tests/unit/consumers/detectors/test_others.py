@@ -383,7 +383,6 @@ def test_a_version_that_stalls_is_compared_with_the_agents_own_pace() -> None:
 @given(st.lists(st.floats(-1e6, 1e6), min_size=3, max_size=60), st.floats(-1e9, 1e9))
 def test_an_outlier_hardly_changes_median_and_deviation(values: list[float], wild: float) -> None:
     """The median stays between two neighbours of the previous one."""
-    middle, _ = spread(values)
     moved, _ = spread([*values, wild])
     ordered = sorted(values)
     assert ordered[len(values) // 2 - 1] <= moved <= ordered[(len(values) + 1) // 2]
