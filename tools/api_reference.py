@@ -164,7 +164,7 @@ def adapters() -> dict[str, tuple[str, Definition]]:
 def exported() -> dict[str, str]:
     """The module from which users import each public name."""
     paths = {name: path for name, (path, _) in adapters().items()}
-    for package in reversed(PACKAGES):
+    for package in (".shared", *reversed(PACKAGES)):  # the reference has only a part of `shared`
         module = import_module(f"headwater{package}")
         for name in set(getattr(module, "__all__", ())) & set(dir(module)):
             getattr(module, name)  # loads the module that defines it
@@ -195,9 +195,15 @@ def members(name: str) -> dict[str, Definition]:
     bases = [base for base in reversed(cls.__mro__) if base.__module__.startswith("headwater")]
     found = {}
     for base in bases:
-        own = defined_in(defined_in(tree_of(base.__module__))[base.__name__].node)
+        # A class may give its package as its module.
+        own = defined_in(node if base is cls else base_node(base))
         found |= {key: each._replace(value=vars(base).get(key)) for key, each in own.items()}
     return found
+
+
+def base_node(base: type) -> ast.ClassDef:
+    """The syntax tree of a base class."""
+    return defined_in(tree_of(base.__module__))[base.__name__].node
 
 
 @cache

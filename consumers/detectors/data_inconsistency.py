@@ -212,7 +212,7 @@ class CopyVerifier:
         ]
         if not commands:
             return
-        self._commands.read(0)
+        self._commands.read(0)  # discards earlier replies, which would use up the timeout
         results = self._commands.ask(commands, _REPLY_TIMEOUT_S).outcomes
         yield from self._compare_with_replay(partition, list(reported_hashes(results)))
         yield from _absent_replicas(results, scope)

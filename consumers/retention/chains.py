@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from .model import HELD, LiveSnapshot
+from .live_records import HELD, LiveSnapshot
 
 Range = tuple[int, int]
 """First and last version, inclusive."""

@@ -25,7 +25,7 @@ from headwater.recovery import Recovery
 from headwater.recovery.history.time_travel import at
 from headwater.wire import codec
 
-from .model import LiveSnapshot
+from .live_records import LiveSnapshot
 from .plan import Hold
 
 

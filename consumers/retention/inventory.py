@@ -21,7 +21,15 @@ from headwater.log.snapshots.full_and_incremental import INCREMENTAL, POSITION_K
 from headwater.state.runtime.belongings import ATTACHED
 from headwater.wire import codec
 
-from .model import HELD, UNREADABLE, Indexed, LiveSnapshot, Marked, PartitionRecords, State
+from .live_records import (
+    HELD,
+    UNREADABLE,
+    CheckpointStateRecord,
+    LiveCheckpoint,
+    LiveIndexEntry,
+    LiveSnapshot,
+    PartitionRecords,
+)
 
 log = logging.getLogger("headwater.retention")
 
@@ -31,9 +39,9 @@ _SNAPSHOT = re.compile(r"(.*)\0(\d+)-(\d+)(\0c)?", re.DOTALL)
 _ATTACHED_MARK = msgspec.msgpack.encode(ATTACHED)
 _VALUES: dict[str, type] = {
     "snapshots": LiveSnapshot,
-    "index": Indexed,
-    "checkpoints": Marked,
-    "states": State,
+    "index": LiveIndexEntry,
+    "checkpoints": LiveCheckpoint,
+    "states": CheckpointStateRecord,
     "erasures": Deletion,
     "deletions": Deletion,
 }
@@ -63,9 +71,9 @@ class Followed(msgspec.Struct, omit_defaults=True):
 
     snapshots: dict[str, LiveSnapshot] = {}
     chunks: dict[str, dict[str, int]] = {}
-    index: dict[str, Indexed] = {}
-    checkpoints: dict[bytes, Marked] = {}
-    states: dict[bytes, State] = {}
+    index: dict[str, LiveIndexEntry] = {}
+    checkpoints: dict[bytes, LiveCheckpoint] = {}
+    states: dict[bytes, CheckpointStateRecord] = {}
     policies: dict[str, bytes] = {}
     erasures: dict[str, Deletion] = {}
     deletions: dict[str, Deletion] = {}
@@ -141,7 +149,7 @@ def _text(key: bytes) -> str:
     return key.decode(errors="replace")
 
 
-def _indexed(name: str, value: bytes, message: Message) -> Indexed | None:
+def _indexed(name: str, value: bytes, message: Message) -> LiveIndexEntry | None:
     try:
         entry = decode_entry(value)
     except UndecodableRecord as error:
@@ -150,7 +158,7 @@ def _indexed(name: str, value: bytes, message: Message) -> Indexed | None:
             "repair` replaces it): %s", name, error,
         )  # fmt: skip
         return None
-    return Indexed(
+    return LiveIndexEntry(
         version=entry.head.version,
         offsets=tuple(p.offset for p in entry.snapshots),
         written_at=message.timestamp()[1],
@@ -245,10 +253,10 @@ def _deletion_update(message: Message, value: bytes) -> InventoryUpdate | None:
     return InventoryUpdate("deletions", deletion.agent_id, deletion)
 
 
-def marked(message: Message, key: bytes, value: bytes) -> Marked:
+def marked(message: Message, key: bytes, value: bytes) -> LiveCheckpoint:
     """The checkpoint in a record."""
     checkpoint = decode_checkpoint(value)
-    return Marked(
+    return LiveCheckpoint(
         key=key,
         agent_id=checkpoint.agent_id,
         checkpoint_id=checkpoint.checkpoint_id,
@@ -264,9 +272,9 @@ def marked(message: Message, key: bytes, value: bytes) -> Marked:
     )
 
 
-def _state(message: Message, key: bytes, value: bytes) -> State:
+def _state(message: Message, key: bytes, value: bytes) -> CheckpointStateRecord:
     state = decode_state(value)
-    return State(
+    return CheckpointStateRecord(
         key=key,
         agent_id=state.agent_id,
         checkpoint_id=state.checkpoint_id,

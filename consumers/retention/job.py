@@ -69,7 +69,7 @@ from .inventory import (
     snapshot_update,
 )
 from .kafka import RetentionClient, take_over_retention
-from .model import PartitionRecords
+from .live_records import PartitionRecords
 from .plan import (
     SNAPSHOTS,
     AgentLosses,

@@ -28,7 +28,15 @@ from headwater.errors import ConfigError
 from headwater.log.lifecycle.deletions import Deletion
 
 from .chains import Range, StoredChain, chains_of, count, held, minus, redundant, union
-from .model import HELD, UNREADABLE, Indexed, LiveSnapshot, Marked, PartitionRecords, State
+from .live_records import (
+    HELD,
+    UNREADABLE,
+    CheckpointStateRecord,
+    LiveCheckpoint,
+    LiveIndexEntry,
+    LiveSnapshot,
+    PartitionRecords,
+)
 
 SNAPSHOTS, CHECKPOINTS = "snapshots", "checkpoints"
 
@@ -102,12 +110,12 @@ class AgentRecords:
     """The records of one agent. ``deletion`` is the id's last one that did not erase."""
 
     agent_id: str
-    entry: Indexed | None = None
+    entry: LiveIndexEntry | None = None
     policy: bytes = b""
     deletion: Deletion | None = None
     snapshots: list[LiveSnapshot] = field(default_factory=list)
-    checkpoints: list[Marked] = field(default_factory=list)
-    states: list[State] = field(default_factory=list)
+    checkpoints: list[LiveCheckpoint] = field(default_factory=list)
+    states: list[CheckpointStateRecord] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +127,7 @@ class Hold:
     that is empty, and compressed as ``compression`` says.
     """
 
-    checkpoint: Marked
+    checkpoint: LiveCheckpoint
     path: tuple[LiveSnapshot, ...]
     compression: str
     held: LiveSnapshot | None = None
@@ -138,13 +146,13 @@ class AgentRetention:
     """
 
     keep: dict[str, str] = field(default_factory=dict)
-    live: dict[bytes, Marked] = field(default_factory=dict)
+    live: dict[bytes, LiveCheckpoint] = field(default_factory=dict)
     held: set[bytes] = field(default_factory=set)
     holds: list[Hold] = field(default_factory=list)
     needs: int | None = None
     stuck: bool = False
     stuck_too_long: set[bytes] = field(default_factory=set)
-    undoing: Marked | None = None
+    undoing: LiveCheckpoint | None = None
 
 
 def plan_agent(
@@ -180,7 +188,7 @@ def plan_agent(
 
 def _kept_for_undoing(
     agent: AgentRecords, configured: CheckpointPolicy, now_ms: int, history_ms: int
-) -> list[Marked]:
+) -> list[LiveCheckpoint]:
     """The checkpoints that a deleted agent's own policy keeps while its last version is kept. An
     undoing brings that policy back, so the configured one must not delete them before.
     """
@@ -254,13 +262,16 @@ def _keep_checkpoints(
             verdict.keep[record.key] = "checkpoint"
 
 
-def _is_older(checkpoint: Marked, age: timedelta, now_ms: int) -> bool:
+def _is_older(checkpoint: LiveCheckpoint, age: timedelta, now_ms: int) -> bool:
     return now_ms - checkpoint.made_at >= _ms(age)
 
 
 def staying(
-    checkpoints: Iterable[Marked], policy: CheckpointPolicy, now_ms: int, born_version: int = 0
-) -> list[Marked]:
+    checkpoints: Iterable[LiveCheckpoint],
+    policy: CheckpointPolicy,
+    now_ms: int,
+    born_version: int = 0,
+) -> list[LiveCheckpoint]:
     """The checkpoints of one agent that are kept, oldest first.
 
     Deletes expired ones. If there are still too many, deletes automatic ones first, then the
@@ -271,7 +282,7 @@ def staying(
     A limit that no user has set ignores the requested checkpoints from ``born_version`` on.
     """
 
-    def is_limited(checkpoint: Marked, limit: str) -> bool:
+    def is_limited(checkpoint: LiveCheckpoint, limit: str) -> bool:
         is_protected = checkpoint.is_requested and checkpoint.version >= born_version
         return limit in policy.limits_on_requested or not is_protected
 
@@ -591,7 +602,7 @@ def _drops(holdings: PartitionRecords, agent: AgentRecords, verdict: AgentRetent
     drops = []
     live = {checkpoint.checkpoint_id for checkpoint in verdict.live.values()}
     checkpoints = (each for each in agent.checkpoints if each is not verdict.undoing)
-    records: tuple[Marked | State, ...] = (*checkpoints, *agent.states)
+    records: tuple[LiveCheckpoint | CheckpointStateRecord, ...] = (*checkpoints, *agent.states)
     for record in records:
         if record.checkpoint_id in live or (pin is not None and record.offset >= pin.checkpoints):
             continue

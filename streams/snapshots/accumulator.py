@@ -147,7 +147,7 @@ class ChangeAccumulator:
         position = committed.position
         self.partition = partition
         self.parked: Parked | None = None
-        self.gap: int | None = None
+        self.suspect_offset: int | None = None
         """The offset of a record that came too early after a seek. The caller then reads again from
         ``next_offset``. If the same record comes first once more, nothing is missing.
         """
@@ -315,16 +315,16 @@ class ChangeAccumulator:
             self._position.next_offset = offset
 
     def _may_advance_to(self, offset: int) -> bool:
-        """Whether there is no record between ``next_offset`` and ``offset``. Sets ``gap`` if there
-        may be one.
+        """Whether there is no record between ``next_offset`` and ``offset``. Sets
+        ``suspect_offset`` if there may be one.
 
         The client delivers records in order, so it can only have left some out where it began to
         read.
         """
         is_first_after_seek = self.next_offset == self._seek_offset
-        is_confirmed = offset == self.gap  # a second read began at the same record
+        is_confirmed = offset == self.suspect_offset  # a second read began at the same record
         if is_first_after_seek and not is_confirmed and not self._replays:
-            self.gap = offset
+            self.suspect_offset = offset
             return False
         return True
 

@@ -209,26 +209,28 @@ class PartitionTask:
     def take(self, messages: Sequence[Message]) -> bool:
         """Process records, or discard them if the partition is not running.
 
-        Returns False if there is a gap. The caller must then read again from :attr:`next_offset`.
+        Returns False if the first record after a seek or a read error is beyond
+        :attr:`next_offset`, because the client may have left records out. The caller must then read
+        again from there. If the same record comes first again, nothing is missing.
         """
         accumulator = self._accumulator
         if self.phase is not Phase.RUNNING or accumulator is None:
             return True
-        gap_before = accumulator.gap
+        suspect_before = accumulator.suspect_offset
         try:
             accumulator.take(messages)
         except HeadwaterError as error:
             self._retry_later(time.monotonic(), error)
-        return accumulator.gap == gap_before
+        return accumulator.suspect_offset == suspect_before
 
     def end_at(self, offset: int) -> bool:
-        """Note that the partition currently ends at ``offset``. Returns False if there is a gap."""
+        """Note that the partition currently ends at ``offset``. Returns as :meth:`take`."""
         accumulator = self._accumulator
         if self.phase is not Phase.RUNNING or accumulator is None:
             return True
-        gap_before = accumulator.gap
+        suspect_before = accumulator.suspect_offset
         accumulator.end_at(offset)
-        return accumulator.gap == gap_before
+        return accumulator.suspect_offset == suspect_before
 
     def check_next(self) -> None:
         """Check that the next record is the one at :attr:`next_offset`."""

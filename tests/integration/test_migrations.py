@@ -12,7 +12,7 @@ import headwater
 from headwater import AgentOwned, AgentState, Client, Config, Migrations, Recovered
 from headwater.errors import ConfigError, StateTooNew, UpgradeFailed
 from headwater.recovery import Failed
-from headwater.state.version import STATE_VERSION
+from headwater.state.migration_version import STATE_VERSION
 
 pytestmark = pytest.mark.kafka
 

@@ -146,7 +146,7 @@ def test_docs_check_finds_commits_outside_of_the_table_of_versions(tmp_path: Pat
         ("streams/x.py", "pool.lend()", "use TopicReader"),
         ("consumers/x.py", "FleetConsumer(config, 'outcomes')", "use TopicTables"),
         ("consumers/x.py", "import headwater.fleet.records\nreply.results", "use AgentReplies"),
-        ("src/headwater/shared.py", "time.sleep(1)\n", "use GroupCommit"),
+        ("src/headwater/shared/shared_log.py", "time.sleep(1)\n", "use GroupCommit"),
         ("consumers/x/__main__.py", "def main(): ...\n", "use process/services.py"),
     ],
 )

@@ -203,7 +203,7 @@ _ALL = (
     Mutation(
         name="resolver-skipped",
         # The result of a resolver counts as read by its writer, whose next write replaces it.
-        module="headwater.shared",
+        module="headwater.shared.conflicts",
         replace={"            writer += _RESOLVED\n": ""},
         seeds=5,
         found_by=2,

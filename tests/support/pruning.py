@@ -20,7 +20,7 @@ from consumers.retention.inventory import (
     index_update,
     snapshot_update,
 )
-from consumers.retention.model import LiveSnapshot, PartitionRecords, State
+from consumers.retention.live_records import CheckpointStateRecord, LiveSnapshot, PartitionRecords
 from consumers.retention.plan import Hold, RetentionPlan, make_plan
 from headwater.errors import HeadwaterError
 from headwater.log.checkpoint_markers import Note, encode_note
@@ -258,7 +258,7 @@ class Shelf:
                 return self._held(state)
         return self.provable(marked.agent_id, marked.version)
 
-    def _held(self, state: State) -> bytes | None:
+    def _held(self, state: CheckpointStateRecord) -> bytes | None:
         fetch = self.rig.store.fetch_snapshots
         return decode_snapshot(fetch([state.offset])[state.offset], fetch).state_hash
 

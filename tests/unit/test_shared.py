@@ -30,12 +30,9 @@ from headwater.recovery.followers.agent_log import AgentLog
 from headwater.shared import (
     LAST_WRITER_WINS,
     MULTI_VALUE,
-    VERSIONS,
     AsyncSharedState,
     Custom,
-    FieldVersion,
     Resolution,
-    SharedLog,
     SharedState,
     VersionOrder,
     VersionVector,
@@ -43,6 +40,8 @@ from headwater.shared import (
     increment,
     merge,
 )
+from headwater.shared.conflicts import VERSIONS, FieldVersion
+from headwater.shared.shared_log import SharedLog
 from headwater.state.values.conversion import Types
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 

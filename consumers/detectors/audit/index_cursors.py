@@ -244,6 +244,9 @@ class IndexCursors:
     def repeat(self) -> None:
         """Have the sweep repeat its last round, which has failed. A round that keeps failing is
         left out, so that the agents after it are reached; that sweep does not count as complete.
+
+        Call this only if a round was read, and its checks have failed. A read that raises does not
+        advance the sweep.
         """
         partition = self.portion.partition
         before = self._before_round

@@ -20,6 +20,7 @@ from headwater.producer.sessions.session import Session
 from headwater.producer.sessions.unclaimed import UnclaimedSession
 from headwater.recovery.recover import Failed, Recovered
 from headwater.state.drafts.draft import StateView, plain
+from headwater.state.migration_version import STATE_VERSION, version_of
 from headwater.state.model import FIELDS, AgentState, Document, document_of
 from headwater.state.patch import keys_in_place
 from headwater.state.runtime.entries import NEXT, runtime_of
@@ -38,7 +39,6 @@ from headwater.state.runtime.journal import (
 )
 from headwater.state.runtime.lifecycle import FRESH, start_of
 from headwater.state.values.conversion import Types
-from headwater.state.version import STATE_VERSION, version_of
 
 log = logging.getLogger("headwater.migrations")
 

@@ -16,6 +16,7 @@ from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.producer.sessions.session import Session
 from headwater.producer.steps.session_control import SessionControl
 from headwater.recovery.history.time_travel import travel
+from headwater.state.migration_version import STATE_VERSION
 from headwater.state.model import AgentState, Document
 from headwater.state.runtime.entries import RUNTIME
 from headwater.state.runtime.journal import (
@@ -28,7 +29,6 @@ from headwater.state.runtime.journal import (
 )
 from headwater.state.runtime.ledger import LEDGER
 from headwater.state.values.codec import same
-from headwater.state.version import STATE_VERSION
 
 log = logging.getLogger("headwater.migrations")
 

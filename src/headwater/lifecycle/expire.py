@@ -37,7 +37,7 @@ from headwater.producer.publish.appender import Appender
 from headwater.producer.publish.staged_calls import reading_agent, reading_life, seeing_admitted
 from headwater.producer.sessions.context import Context
 from headwater.recovery import Recovered, Recovery
-from headwater.shared import VERSIONS
+from headwater.shared.conflicts import VERSIONS
 from headwater.state.patch import encode_patch
 from headwater.state.runtime.belongings import (
     LAYOUT_KEY,

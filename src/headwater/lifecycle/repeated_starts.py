@@ -9,12 +9,12 @@ from typing import Any
 from headwater.errors import AgentExists, StateTooNew
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.bulk import read_life
+from headwater.state.migration_version import STATE_VERSION
 from headwater.state.model import Document
 from headwater.state.requests import RequestDigests, request_digests
 from headwater.state.runtime.entries import runtime_of
 from headwater.state.runtime.lifecycle import FIRST_TASK, start_of
 from headwater.state.values.conversion import Stored, Types
-from headwater.state.version import STATE_VERSION
 
 Upgrade = Callable[[Recovered], Recovered]
 """``Migrations.upgraded`` of the caller's code."""

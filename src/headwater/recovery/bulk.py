@@ -48,8 +48,8 @@ from headwater.log.lifecycle.entry import (
     after_record,
     decode_life_note,
 )
+from headwater.log.lost_races import Losers
 from headwater.log.messages.inboxes import is_inbox
-from headwater.log.races import Losers
 from headwater.log.records import parse
 from headwater.log.snapshots.encoding import IndexEntry
 from headwater.log.snapshots.full_and_incremental import snapshot_key

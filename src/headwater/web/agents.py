@@ -43,12 +43,12 @@ from headwater.recovery import Recovered
 from headwater.recovery.bulk import read_life
 from headwater.state.ids import MAX_AGENT_ID_BYTES, check_not_own
 from headwater.state.json_patch import json_value, replacing
+from headwater.state.migration_version import STATE_VERSION
 from headwater.state.runtime.entries import FAILING, runtime_of
 from headwater.state.runtime.lifecycle import failure_of, outcome_of, start_of
 from headwater.state.runtime.replies import CLOSED_QUESTION, UNDONE, reply_to
 from headwater.state.runtime.turn_stop import STOP_TOPIC, TurnPlace
 from headwater.state.values.conversion import Types
-from headwater.state.version import STATE_VERSION
 from headwater.web.bodies import ValidBody
 from headwater.web.declarations import Caller, Exposed, WebLimits
 from headwater.web.responses import (

@@ -23,8 +23,8 @@ from headwater.node.node import Node, NodeSettings
 from headwater.process.supervise import child_environment
 from headwater.producer.publish.publisher import Publisher
 from headwater.recovery import Recovery
+from headwater.state.migration_version import STATE_VERSION
 from headwater.state.runtime.lifecycle import wait_of
-from headwater.state.version import STATE_VERSION
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 from tests.support.releases import (

@@ -21,9 +21,9 @@ from headwater.producer.consistency.causality import Causality
 from headwater.producer.ownership.claim import Claimant
 from headwater.producer.sessions.working_copy import WorkingCopy
 from headwater.recovery import Failed, Recovered
+from headwater.state.migration_version import STATE_VERSION
 from headwater.state.model import Document, new_document
 from headwater.state.values.conversion import NO_TYPES
-from headwater.state.version import STATE_VERSION
 from tests.support.memory_log import AGENT, memory_process
 
 
@@ -208,7 +208,7 @@ def test_a_change_that_is_taken_back_takes_its_version_back() -> None:
     session._open_draft().step = 5
     session._seal()
     assert session._document["metadata"] == {STATE_VERSION: 3}
-    session._abandon()
+    session._roll_back_draft()
     assert session._state_version == 1
     assert _change(session) == {}
 

@@ -17,7 +17,7 @@ from headwater import (
     UpgradeFailed,
     Wait,
 )
-from headwater.state.version import STATE_VERSION
+from headwater.state.migration_version import STATE_VERSION
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.releases import (
     AsyncRefund,

@@ -12,7 +12,7 @@ from headwater.kafka.consume.follower import Notify
 from headwater.kafka.errors import NO_OFFSET, to_headwater
 from headwater.log.chain import record_digest
 from headwater.log.fold import PATCHING, Admission, Head, advance
-from headwater.log.races import CONNECTION_BYTES, NO_OPS, racer_of, still_waiting
+from headwater.log.lost_races import CONNECTION_BYTES, NO_OPS, racer_of, still_waiting
 from headwater.log.records import Encoder, StateChange, parse
 from headwater.producer.consistency.causality import Headers
 from headwater.producer.ownership.claim import Claimant

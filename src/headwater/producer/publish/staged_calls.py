@@ -26,7 +26,7 @@ from headwater.recovery.bulk import agent_heads, agent_lives, look_many, read_he
 from headwater.recovery.deletions import last_among
 from headwater.recovery.history.checkpoints import glanced_head
 
-# The least time for which a batch waits for acknowledgements. It waits longer for distant brokers.
+# A batch waits this long for acknowledgements, plus an allowance for the brokers' distance.
 _LATE_S = 0.5
 _AUDIT_S = 2.0
 
@@ -161,6 +161,9 @@ def auditing(context: Context, record: AuditRecord) -> Staged[object]:
 def _audit_all(
     publisher: Publisher, trips: RoundTrips, records: Sequence[AuditRecord]
 ) -> Sequence[object]:
+    """Send audit records, and wait briefly for their reports. A record that the producer refuses
+    gets no report, so the wait then times out. Returns one result for each, as `shared` requires.
+    """
     unreported = list(records)  # only its length matters: each report removes one entry
     for record in records:
         publisher.audit(record, on_report=unreported.pop)

@@ -49,6 +49,7 @@ from headwater.recovery import Recovered
 from headwater.state.diff import diff
 from headwater.state.drafts.draft import StateView
 from headwater.state.drafts.dropped_fields import check_replacement
+from headwater.state.migration_version import STATE_VERSION
 from headwater.state.model import FIELDS, AgentState, Document, document_of
 from headwater.state.patch import encode_patch
 from headwater.state.runtime.asked_questions import inherit_asked
@@ -61,7 +62,6 @@ from headwater.state.runtime.spawns import Spawn, cross_off, spawns_of, unchange
 from headwater.state.values.codec import pack
 from headwater.state.values.conversion import Types
 from headwater.state.values.unknown_fields import OUTDATED_CLASSES, Origins
-from headwater.state.version import STATE_VERSION
 
 log = logging.getLogger("headwater.session")
 
@@ -495,7 +495,7 @@ class AbstractSession(WorkingCopy, ABC):
                 self._settle(pending, EVENTUAL)
         finally:
             if not self._draft_was_sent():
-                self._abandon()
+                self._roll_back_draft()
 
     # The end of the session.
 

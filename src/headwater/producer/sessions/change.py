@@ -162,7 +162,8 @@ class Change:
             pending = self.pending = session._end_change(self, error, level, block=True)
         finally:
             self._session._leave(self)
-        # The mutex is free, so the acknowledgements of several changes overlap.
+        # The mutex is free, so the acknowledgements of several changes overlap. A WEAK change is
+        # not awaited, and leaves its follow-up to a later change or to the release.
         if pending is not None and level is not WEAK:
             session._confirm(pending)
             if sample is not None:

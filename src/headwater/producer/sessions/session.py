@@ -284,7 +284,7 @@ class Session(AbstractSession):
         if self._needs_settling:
             self._make_ready()
             self._report_earlier(replaces=replaces)
-        self._abandon()
+        self._roll_back_draft()
 
     def _make_ready(self) -> None:
         if self._cannot_send() or self._unreported.undecided(current_caller()):
@@ -373,7 +373,7 @@ class Session(AbstractSession):
         self._check_blocked()
         in_flight = self._in_flight
         if not in_flight.interrupted:  # otherwise the open draft may have been sent
-            self._abandon()
+            self._roll_back_draft()
         self._context.publisher.wait(lambda: in_flight.reported, self._patience_s)
         self._check_blocked()
         if in_flight.calm():
@@ -524,7 +524,7 @@ class Session(AbstractSession):
             writer.note_sent(sent, self._publish(block=True))
         finally:
             if not self._draft_was_sent():
-                self._abandon()
+                self._roll_back_draft()
 
     async def _send_outcomes_async(self) -> None:
         await self._call_locked_async(self._send_outcomes)

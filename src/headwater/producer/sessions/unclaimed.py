@@ -214,7 +214,7 @@ class UnclaimedSession(AbstractSession):
         """Forget the sent record. If it was admitted, :meth:`_take` has closed its draft, so a
         draft that is still open is rolled back.
         """
-        self._abandon()
+        self._roll_back_draft()
         self._appender.sent = None
 
     def _check_not_stale(self, cause: BaseException | None = None) -> None:
@@ -358,7 +358,7 @@ class UnclaimedSession(AbstractSession):
             self._agent.head = advance(self._agent.head, change)
             self._close_draft()
             return
-        self._abandon()
+        self._roll_back_draft()
         self._causality.recovered(self._partition, offset + 1)
         change = self._context.recovery.joined(self._agent.head, change, offset)
         try:

@@ -6,7 +6,7 @@ and the ``FreeAgent`` of a transaction. It sends no change itself; its subclasse
 A draft edits the document in place, and keeps an undo log. It passes through these methods::
 
     _open_draft -> the caller's block -> _seal -> _close_draft   the change stays
-                                      -> _abandon                it is rolled back
+                                      -> _roll_back_draft        it is rolled back
 
 Meanwhile other callers read a copy of the document to which the undo log is applied: see ``_read``.
 """
@@ -44,6 +44,7 @@ from headwater.producer.steps.traces import seal_traces
 from headwater.recovery import Recovered
 from headwater.state.drafts.draft import Recorder, StateView
 from headwater.state.drafts.views import MapView
+from headwater.state.migration_version import STATE_VERSION, version_of
 from headwater.state.model import AgentState, Document, broken_rule, invalid_state, state_hash
 from headwater.state.runtime.entries import NEXT, RUNTIME, reinstate_runtime, runtime_of
 from headwater.state.runtime.inbox import has_set_aside, has_taken
@@ -52,7 +53,6 @@ from headwater.state.runtime.lifecycle import StepOrigin, hold_outcome, seal_nex
 from headwater.state.runtime.spawns import OUTBOX
 from headwater.state.values.codec import copy_value, heaviest, pack
 from headwater.state.values.conversion import Stored
-from headwater.state.version import STATE_VERSION, version_of
 
 T = TypeVar("T")
 
@@ -256,7 +256,7 @@ class WorkingCopy:
     def _open_draft(self, caller: Caller | None = None) -> StateView:
         """With the mutex: open a draft."""
         if self._is_draft_open:  # an exception has left it behind
-            self._abandon()
+            self._roll_back_draft()
         caller = caller or current_caller()
         if caller is not self._drafter:  # views that the last caller kept must stay closed
             self._recorder, self._drafter = Recorder(self._document, types=self._types), caller
@@ -333,7 +333,7 @@ class WorkingCopy:
             self._ends_step = False
             self._effects.attempt.failures.end_step()
 
-    def _abandon(self) -> None:
+    def _roll_back_draft(self) -> None:
         """Roll an open draft back. If an exception interrupts this, it can be called again."""
         if self._is_draft_open:
             self._edition += 1
@@ -350,7 +350,7 @@ class WorkingCopy:
                 and self._mutex.is_held_by(holder)
                 and not self._draft_was_sent()
             ):
-                self._abandon()
+                self._roll_back_draft()
         finally:
             self._mutex.give_back(holder)
 

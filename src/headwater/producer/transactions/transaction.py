@@ -125,7 +125,7 @@ class FreeAgent(WorkingCopy):
         return self._open_draft()
 
     def _leave(self, holder: object) -> None:
-        self._abandon()
+        self._roll_back_draft()
 
     def _extend(self, patch: bytes) -> tuple[PendingRecord, bytes]:
         """The record for a patch, which extends the agent's head."""

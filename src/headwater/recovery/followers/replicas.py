@@ -19,8 +19,8 @@ from headwater.concurrency.threads import ElasticThreads, check_cancelled
 from headwater.errors import HeadwaterError, RetryableError, TooStale
 from headwater.log.causal_past import CausalPast
 from headwater.log.fold import Admission, FoldedAgent, fold
+from headwater.log.lost_races import note_race
 from headwater.log.messages.inboxes import inbox_id, is_inbox
-from headwater.log.races import note_race
 from headwater.recovery import Failed, Recovered, Recovery
 from headwater.recovery.bulk import look_many, not_found
 from headwater.recovery.followers.agent_log import AgentLog

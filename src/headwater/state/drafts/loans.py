@@ -184,6 +184,7 @@ class Loans:
 
     def _store_lent(self, loan: Loan) -> tuple[Any, bytes]:
         """The stored form and the bytes of a lent value, with its edits so far."""
+        # A view inside the value can lead back here, as after `state.data["x"] = state.data`.
         if id(loan) in self._being_stored:
             where = shown_path(loan.place)
             raise UnsupportedValue(

@@ -17,14 +17,14 @@ from consumers.retention import (
 from consumers.retention.chains import chains_of, count, minus, redundant, union
 from consumers.retention.due import outlook_of
 from consumers.retention.inventory import Followed, snapshot_update
-from consumers.retention.model import (
+from consumers.retention.live_records import (
     HELD,
     UNREADABLE,
-    Indexed,
+    CheckpointStateRecord,
+    LiveCheckpoint,
+    LiveIndexEntry,
     LiveSnapshot,
-    Marked,
     PartitionRecords,
-    State,
 )
 from consumers.retention.plan import Deleted, count_losses, staying
 from headwater.backup.pin import BackupPin, decode_pin, encode_pin
@@ -73,9 +73,11 @@ def stored(
     )
 
 
-def marked(name: str, version: int, at: int = YOUNG, type_: str = "manual", **more: Any) -> Marked:
+def marked(
+    name: str, version: int, at: int = YOUNG, type_: str = "manual", **more: Any
+) -> LiveCheckpoint:
     """A checkpoint of agent a."""
-    return Marked(
+    return LiveCheckpoint(
         key=checkpoint_key("a", name),
         agent_id="a",
         checkpoint_id=name,
@@ -92,7 +94,7 @@ def marked(name: str, version: int, at: int = YOUNG, type_: str = "manual", **mo
 def holdings(*records: LiveSnapshot, version: int = 9, **more: Any) -> PartitionRecords:
     """A partition in which the index of agent a lists the offsets of ``listed``."""
     listed = tuple(more.pop("listed", ()))
-    entry = Indexed(version=version, offsets=listed, written_at=more.pop("indexed_at", OLD))
+    entry = LiveIndexEntry(version=version, offsets=listed, written_at=more.pop("indexed_at", OLD))
     given: dict[str, Any] = {"partition": 0, "index": {"a": entry}, "position": 500, "young": 400}
     return PartitionRecords(snapshots={r.key: r for r in records}, **(given | more))
 
@@ -172,7 +174,7 @@ def test_a_checkpoint_keeps_its_chain_until_it_has_a_state_of_its_own() -> None:
 def test_a_held_state_lives_as_long_as_its_checkpoint() -> None:
     """Record and pointer go with it; one that somebody gave up goes at once."""
     own = stored(8, 4, kind=HELD)
-    state = State(
+    state = CheckpointStateRecord(
         key=state_key("a", "c"), agent_id="a", checkpoint_id="c", version=4, held_at=OLD,
         offset=8, size=10,
     )  # fmt: skip
@@ -250,7 +252,7 @@ def test_an_automatic_checkpoint_displaces_no_requested_one():
 LAST_MONTH = NOW - 30 * 24 * HOUR
 
 
-def with_checkpoints(*marks: Marked, **more: Any) -> PartitionRecords:
+def with_checkpoints(*marks: LiveCheckpoint, **more: Any) -> PartitionRecords:
     return holdings(*TWO_CHAINS, listed=[3], checkpoints={c.key: c for c in marks}, **more)
 
 
@@ -321,7 +323,7 @@ def test_the_policy_of_a_deleted_agent_keeps_its_checkpoints_as_long_as_its_last
 def test_retention_is_due_when_the_history_of_a_deleted_agent_ends():
     mark, own = marked("c", 4, LAST_MONTH), stored(8, 4, kind=HELD)
     place = {"version": 4, "held_at": OLD, "offset": 8, "size": 1}
-    state = State(key=state_key("a", "c"), agent_id="a", checkpoint_id="c", **place)
+    state = CheckpointStateRecord(key=state_key("a", "c"), agent_id="a", checkpoint_id="c", **place)
     agent = Followed(
         snapshots={own.key: own},
         checkpoints={mark.key: mark},
@@ -474,7 +476,7 @@ def test_periods_that_make_no_sense_are_refused() -> None:
 def test_the_successor_of_an_erased_agent_has_its_own_checkpoint_policy() -> None:
     """Its checkpoint outlives the usual seven days."""
     place = {"agent_id": "a", "sequence": 9}
-    checkpoint = Marked(
+    checkpoint = LiveCheckpoint(
         key=b"a\0c",
         checkpoint_id="c",
         type="manual",

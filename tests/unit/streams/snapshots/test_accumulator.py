@@ -61,7 +61,7 @@ def test_a_record_that_came_too_early_is_not_taken_in() -> None:
     accumulator.take(log[:1])
     accumulator.check_next()
     accumulator.take(log[2:])
-    assert (accumulator.gap, accumulator.next_offset) == (2, 1)
+    assert (accumulator.suspect_offset, accumulator.next_offset) == (2, 1)
     accumulator.take(log[1:])
     assert accumulator.next_offset == 3
     (dirty,) = accumulator.harvest().agents
@@ -69,7 +69,7 @@ def test_a_record_that_came_too_early_is_not_taken_in() -> None:
     behind = messages([(a.key, a.say("3"))], start=4)
     accumulator.check_next()
     accumulator.take(behind)
-    assert (accumulator.gap, accumulator.next_offset) == (4, 3)
+    assert (accumulator.suspect_offset, accumulator.next_offset) == (4, 3)
     accumulator.take(behind)
     assert accumulator.next_offset == 5
 
@@ -78,13 +78,13 @@ def test_transaction_markers_are_passed_without_reading_again() -> None:
     """Between two records, and at the end of the partition."""
     accumulator, a = _accumulator(), Author("a")
     accumulator.take([*messages([(a.key, a.claim())]), *messages([(a.key, a.say("1"))], start=2)])
-    assert (accumulator.gap, accumulator.next_offset) == (None, 3)
+    assert (accumulator.suspect_offset, accumulator.next_offset) == (None, 3)
     accumulator.end_at(4)
-    assert (accumulator.gap, accumulator.next_offset) == (None, 4)
+    assert (accumulator.suspect_offset, accumulator.next_offset) == (None, 4)
     accumulator.harvest()
     accumulator.check_next()
     accumulator.end_at(5)  # as if the client had ignored the seek, and read on from the end
-    assert (accumulator.gap, accumulator.next_offset) == (5, 4)
+    assert (accumulator.suspect_offset, accumulator.next_offset) == (5, 4)
     accumulator.end_at(5)
     assert accumulator.harvest().position.next_offset == 5
 

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from headwater.log.fold import Admission
-from headwater.log.races import note_race, still_waiting
+from headwater.log.lost_races import note_race, still_waiting
 
 
 def at(sequence):

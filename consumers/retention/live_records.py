@@ -60,7 +60,7 @@ class LiveSnapshot(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return self.kind == INCREMENTAL
 
 
-class Indexed(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class LiveIndexEntry(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """An agent's newest index entry: version, and offsets of the snapshots that it lists.
 
     ``updated_at`` is the `used_at` of its head; None if the agent does not exist.
@@ -72,7 +72,7 @@ class Indexed(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     updated_at: int | None = None
 
 
-class Marked(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class LiveCheckpoint(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """A checkpoint. ``made_at`` (ms since 1970) is never later than the log's timestamp."""
 
     key: bytes
@@ -100,7 +100,7 @@ class Marked(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return self.rank == _REQUESTED_RANK
 
 
-class State(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class CheckpointStateRecord(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The record that refers to a checkpoint's own snapshot."""
 
     key: bytes
@@ -124,9 +124,9 @@ class PartitionRecords:
     partition: int
     snapshots: Mapping[str, LiveSnapshot] = field(default_factory=dict)
     chunks: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
-    index: Mapping[str, Indexed] = field(default_factory=dict)
-    checkpoints: Mapping[bytes, Marked] = field(default_factory=dict)
-    states: Mapping[bytes, State] = field(default_factory=dict)
+    index: Mapping[str, LiveIndexEntry] = field(default_factory=dict)
+    checkpoints: Mapping[bytes, LiveCheckpoint] = field(default_factory=dict)
+    states: Mapping[bytes, CheckpointStateRecord] = field(default_factory=dict)
     policies: Mapping[str, bytes] = field(default_factory=dict)
     erasures: Mapping[str, Deletion] = field(default_factory=dict)
     deletions: Mapping[str, Deletion] = field(default_factory=dict)

@@ -1,0 +1,171 @@
+"""Commits this process's writes to a shared state, in batches, by compare-and-set."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from headwater.config.levels import EVENTUAL
+from headwater.errors import (
+    ChangeRejected,
+    Conflict,
+    HeadwaterError,
+    InDoubt,
+    OutcomeUnknown,
+    RetryableError,
+    TerminalError,
+    Unavailable,
+    WrongClock,
+)
+from headwater.producer.publish.group_commit import Contest, GroupCommit, QueuedWrite, TryAgain
+from headwater.producer.sessions.unclaimed import UnclaimedSession
+from headwater.state.drafts.draft import StateView
+
+SESSION = "shared"
+"""The session id of all writers, so that writes do not change it."""
+
+_IN_DOUBT = (
+    "this write may be in the shared state, or not, because the brokers did not answer in time; "
+    "read() it again once they do"
+)
+
+T = TypeVar("T")
+
+
+_Apply = Callable[[StateView, int], Any]
+"""What a write does to the draft of a version, which may be done again."""
+_Write = QueuedWrite[_Apply]
+
+
+class _Refused(Exception):
+    """The function of the write at ``index`` of a batch raised."""
+
+    def __init__(self, index: int, error: BaseException) -> None:
+        super().__init__(error)
+        self.index = index
+        self.error = error
+
+
+_working = threading.local()
+"""``log`` is the :class:`SharedLog` whose writes this thread makes."""
+
+
+class SharedLog(GroupCommit[_Apply]):
+    """This process's writes to one shared state. Those that come while others are sent are made
+    together, by one change.
+    """
+
+    def __init__(self, open_: Callable[[], UnclaimedSession], timeout_s: float) -> None:
+        super().__init__(timeout_s)
+        self._open = open_
+        self._session: UnclaimedSession | None = None
+        self._sent: dict[_Write, Any] = {}
+        """The writes of the change that may be in doubt, with their results."""
+        self._awaited: SharedLog | None = None
+        """The log to which the function of one of these writes is writing."""
+
+    def write(self, apply: Callable[[StateView, int], T]) -> T:
+        """Make a write, and return what ``apply`` returned, once it is in the log."""
+        if self._session is not None:
+            self._session._check_blocked()  # a forked process does not have the worker
+        caller = getattr(_working, "log", None)
+        try:
+            if caller is not None:
+                caller._awaited = self
+                self._check_not_awaiting(caller)
+            result: T = self._write_all([apply], _start_worker)[0]
+            return result
+        finally:
+            if caller is not None:
+                caller._awaited = None
+
+    def _check_not_awaiting(self, caller: SharedLog) -> None:
+        log: SharedLog | None = self
+        while log is not None:
+            if log is caller:
+                raise ChangeRejected(
+                    "the function of an update writes to a shared state that waits for this "
+                    "function; change the dict that it gets, or use a transaction"
+                )
+            log = log._awaited
+
+    def _contest(self) -> Contest | None:
+        return None if (session := self._session) is None else session._contest()
+
+    def _give_up(self, write: _Write, error: HeadwaterError | None) -> Exception | None:
+        if error is not None and write in self._sent:
+            return _in_doubt(error)
+        if isinstance(error, Conflict | InDoubt):
+            return Unavailable(f"{error}, for {self._timeout_s:g} s now")
+        return error
+
+    def _commit(self, batch: Sequence[_Write]) -> None:
+        _working.log = self
+        try:
+            if self._session is not None and self._session._is_in_doubt:
+                self._session.flush()  # raises Conflict if the change does not count
+                self._acknowledge()
+            else:
+                self._publish(batch)
+        except RetryableError as error:  # also while a restore owns the state
+            if isinstance(error, OutcomeUnknown):
+                for write in self._sent:
+                    write.end(error=_in_doubt(error))
+            if self._session is None or not self._session._is_in_doubt:
+                self._sent = {}
+                if isinstance(error, WrongClock):
+                    raise
+            raise TryAgain(error) from error
+
+    def _publish(self, batch: Sequence[_Write]) -> None:
+        """Make one change of these writes, or of those before the first whose function raises."""
+        try:
+            self._send(batch)
+        except _Refused as refused:
+            if refused.index:  # it saw the writes before it, which may never count like this
+                self._publish(batch[: refused.index])
+            else:
+                batch[0].end(error=refused.error)
+        except TerminalError as error:
+            if self._session is None or self._session._is_in_doubt:
+                raise
+            if len(batch) == 1:
+                batch[0].end(error=error)
+                return
+            for write in batch:  # one may have made the state too large
+                self._publish([write])
+        else:
+            self._acknowledge()
+
+    def _send(self, batch: Sequence[_Write]) -> None:
+        if (session := self._session) is None:
+            session = self._session = self._open()
+            if session._contest().rivals.wait_s():
+                raise Unavailable("other processes wait to write this shared state; try again")
+        session._shows_newer, self._sent = False, {}
+        session._catch_up()
+        with session.change(level=EVENTUAL) as state:
+            state.status = SESSION
+            state._recorder.watch = None  # one writer's later edit must not fail another's write
+            for index, each in enumerate(batch):
+                try:
+                    self._sent[each] = each.write(state, session.version + 1)
+                    state._recorder.write_back()  # the next write must not edit this one's values
+                except BaseException as error:  # whatever the caller's function raises
+                    raise _Refused(index, error) from error
+
+    def _acknowledge(self) -> None:
+        sent, self._sent = self._sent, {}
+        for write, result in sent.items():
+            write.end(result)
+
+
+def _start_worker(work: Callable[[], None]) -> None:
+    threading.Thread(target=work, name="headwater-shared", daemon=True).start()
+
+
+def _in_doubt(cause: HeadwaterError) -> InDoubt:
+    error = InDoubt(_IN_DOUBT)
+    error.__cause__ = cause
+    return error
