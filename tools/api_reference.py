@@ -43,7 +43,8 @@ TASKS = {
     "Schedule and limit work": ".schedule Limit RetryAfter Source | .schedules .pause_schedule "
     ".resume_schedule .delete_schedule Schedule SourceRecord",
     "Share state and use transactions": ".shared SharedState Transaction | .transaction Resolution "
-    "| AsyncTransaction",
+    "| AsyncTransaction AsyncSharedState LAST_WRITER_WINS MULTI_VALUE Custom VersionVector "
+    "VersionOrder compare merge increment",
     "Write a class": "HostedAgent Wait Done StateView Inbox EffectLedger Effect | DONE .wake "
     "RecordedEffect current_agent | AsyncEffect AsyncEffectLedger",
     "Run your own loop": ".agent Session | AsyncSession .open .open_many Opened Change Settled "
@@ -75,7 +76,7 @@ TASKS = {
 
 PACKAGES = (
     *("", ".testing", ".web", ".states", ".tiers", ".local", ".checking"),
-    *(".consumers.strategies", ".consumers.detectors", ".types"),
+    *(".consumers.strategies", ".consumers.detectors", ".types", ".shared"),
 )
 """Where users import from, below `headwater`. The first with a name counts."""
 
@@ -164,7 +165,7 @@ def adapters() -> dict[str, tuple[str, Definition]]:
 def exported() -> dict[str, str]:
     """The module from which users import each public name."""
     paths = {name: path for name, (path, _) in adapters().items()}
-    for package in (".shared", *reversed(PACKAGES)):  # the reference has only a part of `shared`
+    for package in reversed(PACKAGES):
         module = import_module(f"headwater{package}")
         for name in set(getattr(module, "__all__", ())) & set(dir(module)):
             getattr(module, name)  # loads the module that defines it

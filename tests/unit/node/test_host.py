@@ -421,7 +421,7 @@ def claim_by_command(host, route):
 
 def claim_pending(host, route):
     starts = PendingStarts(host, None, int, int)
-    starts._glance = lambda _: {}
+    starts._recover_recent = lambda _: {}
     starts.take("late", route)
     starts._start(list(starts._known.values()))
 

@@ -33,6 +33,6 @@ def test_a_former_name_is_an_error(name):
 def test_the_reference_shows_no_internal_path():
     page = (interface.ROOT / "docs" / "api.md").read_text()
     shown = set(re.findall(r"(?m)^(?:###|-) `(?:with )?(headwater(?:\.[a-z_]+)*)\.\w+[`(]", page))
-    public = {f"headwater{package}" for package in api_reference.PACKAGES} | {"headwater.shared"}
+    public = {f"headwater{package}" for package in api_reference.PACKAGES}
     assert "headwater.types" in shown
     assert {each for each in shown - public if not each.startswith("headwater.ext.")} == set()

@@ -335,7 +335,7 @@ class PendingStarts:
     def _start(self, chosen: list[_PendingStart]) -> None:
         host = self._host
         chosen.sort(key=self._order)
-        young = self._glance(each.route.agent_id for each in chosen if not each.route.epoch)
+        young = self._recover_recent(each.route.agent_id for each in chosen if not each.route.epoch)
         chosen = [each for each in chosen if self._is_valid(each, young.get(each.route.agent_id))]
         routes = {each.route.agent_id: each.route for each in chosen}
         for agent_id in routes.keys() & host.slots.keys():
@@ -365,20 +365,20 @@ class PendingStarts:
                 del self._known[agent_id]
             return False
 
-    def _glance(self, agent_ids: Iterable[str]) -> dict[str, Recovered]:
+    def _recover_recent(self, agent_ids: Iterable[str]) -> dict[str, Recovered]:
         """The agents that the follower has, without any claim. If it has missed one, the log
         refuses this node's.
         """
         with suppress(HeadwaterError):
             recovery = self._host.life.recovery
             # The claim reads all snapshots together.
-            glance = partial(recovery.recover_recent, reads_snapshots=False)
-            found = {name: glance(name) for name in agent_ids}
+            recover = partial(recovery.recover_recent, reads_snapshots=False)
+            found = {name: recover(name) for name in agent_ids}
             # A route can overtake its start. Waiting for the follower saves reading the tail again.
             if late := [each for each in found.values() if each and not each.head.exists]:
                 ends = recovery.followed_ends([each.partition for each in late])
                 for each, end in zip(late, ends, strict=True):
-                    found[each.agent_id] = glance(each.agent_id, end or 0)
+                    found[each.agent_id] = recover(each.agent_id, end or 0)
             return {
                 name: e for name, e in found.items() if e and e.head.exists and not e.head.epoch
             }

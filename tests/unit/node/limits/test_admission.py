@@ -253,7 +253,7 @@ def test_only_admitted_agents_are_started_and_the_oldest_first():
     )
     host = SimpleNamespace(client=client, kinds_by_name={KIND.name: KIND}, slots={}, claim=claim)
     host.life = SimpleNamespace(
-        recovery=SimpleNamespace(glance=lambda *_, **__: None, partition_of=len)
+        recovery=SimpleNamespace(recover_recent=lambda *_, **__: None, partition_of=len)
     )
     host.places, host.max_agents = QueuePlaces(None, {}, float, wiring()), 100
     fleet = SimpleNamespace(is_read=True, heartbeats_read=ready)
