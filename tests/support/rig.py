@@ -34,7 +34,7 @@ class Rig:
             limits=Limits(full_bytes=limit, increment_bytes=limit),
             node_id="compactor-1",
         )
-        self.ledger = self._taken_over()
+        self.accumulator = self._taken_over()
 
     def _taken_over(self) -> ChangeAccumulator:
         return ChangeAccumulator(0, 1, self.store.take_over(), self.limit)
@@ -43,11 +43,11 @@ class Rig:
         """Append records to the log and take them in."""
         log = self.store.events
         log += messages(records, start=len(log))
-        self.ledger.take(log[self.ledger.next_offset :])
+        self.accumulator.take(log[self.accumulator.next_offset :])
 
     def commit(self, batch: Batch | None = None) -> Counts:
         """Commit what is pending, or was harvested."""
-        counts = Commit(0, self.store, self.writing, batch or self.ledger.harvest()).run()
+        counts = Commit(0, self.store, self.writing, batch or self.accumulator.harvest()).run()
         self.counts.add(counts)
         return counts
 
@@ -81,8 +81,8 @@ class Rig:
             limits=self.writing.limits,
             node_id="compactor-2",
         )
-        self.ledger = self._taken_over()
-        self.ledger.take(self.store.events)
+        self.accumulator = self._taken_over()
+        self.accumulator.take(self.store.events)
 
     def add(self, author: Author, *values: bytes) -> Counts:
         """Take an author's records in and commit them."""

@@ -93,7 +93,7 @@ def test_an_erasure_reaches_a_tail_that_is_compacted_in_part():
     bench, erased, other = Bench(rig := Rig()), Author("erased"), Author("other")
     rig.add(erased, erased.say("secret"))
     rig.take((erased.key, erased.say("secret")), (erased.key, erased.raw("DELETE", ERASES)))
-    batch = rig.ledger.harvest()
+    batch = rig.accumulator.harvest()
     say(bench, other)
     bench.copy(moment=True)
     rig.commit(batch)

@@ -184,7 +184,7 @@ def test_events_that_do_not_lead_to_the_head_make_no_snapshot(
     rig.add(a, a.say("2"))
     _spoil(rig, "a", 0)
     log, rig.store.events = rig.store.events, []
-    rig.ledger.take(messages([(a.key, a.say("3"))], start=len(log)))
+    rig.accumulator.take(messages([(a.key, a.say("3"))], start=len(log)))
     counts = rig.commit()
     assert (counts.fulls, counts.increments, counts.full_failures) == (0, 1, 1)
     assert "do not lead to its head" in caplog.text
@@ -302,7 +302,7 @@ def test_dead_letters_hold_everything() -> None:
     rig.store.events.append(
         Message(topic="events", partition=0, offset=0, key=b"k", value=b"v", headers=[("h", b"1")])
     )
-    rig.ledger.take(rig.store.events)
+    rig.accumulator.take(rig.store.events)
     rig.commit()
     (value,) = rig.store.dead_letters
     letter = codec("DeadLetter").decode(value)
@@ -316,11 +316,11 @@ def test_a_skipped_change_of_an_agent_is_part_of_its_chain() -> None:
     """It may have been acknowledged: what its writer did afterwards extends it, and counts."""
     rig, a = Rig(), Author("a")
     rig.add(a, a.claim(), a.say("1"), a.newer(), a.say("2"))
-    assert rig.ledger.parked is not None
-    assert rig.ledger.parked.offset == 2
-    assert "headwater skip-record 0@2" in rig.ledger.parked.remedy
+    assert rig.accumulator.parked is not None
+    assert rig.accumulator.parked.offset == 2
+    assert "headwater skip-record 0@2" in rig.accumulator.parked.remedy
     rig.skip(2)
-    rig.ledger.take(rig.store.events)
+    rig.accumulator.take(rig.store.events)
     rig.commit()
     head = rig.store.entry("a").head
     assert (head.hash, head.version) == (a.hash, 3)
@@ -339,7 +339,7 @@ def test_a_skipped_record_that_extends_no_head_changes_none() -> None:
     rig.take((a.key, a.say("1")))
     for offset in (1, 2):
         rig.skip(offset)
-        rig.ledger.take(rig.store.events)
+        rig.accumulator.take(rig.store.events)
     rig.commit()
     assert rig.store.entry("a").head.hash == a.hash
     assert b"order-17" not in rig.store.index
@@ -353,7 +353,7 @@ def test_a_release_that_could_read_a_skipped_record_skips_it_as_well() -> None:
     log = [a.claim(), a.say("1"), a.say("2"), a.say("3")]
     rig.take(*[(a.key, value) for value in log])
     rig.skip(2)
-    rig.ledger.take(rig.store.events)
+    rig.accumulator.take(rig.store.events)
     rig.commit()
     entry = rig.store.entry("a")
     assert (entry.head.hash, entry.head.version) == (a.hash, 3)
@@ -369,7 +369,7 @@ def test_the_dead_letter_of_a_large_foreign_record_is_bounded() -> None:
     rig.store.events.append(
         Message(topic="events", partition=0, offset=0, key=large, value=large, headers=headers)
     )
-    rig.ledger.take(rig.store.events)
+    rig.accumulator.take(rig.store.events)
     rig.commit()
     (value,) = rig.store.dead_letters
     assert len(value) < 100_000

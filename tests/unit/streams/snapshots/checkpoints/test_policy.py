@@ -46,9 +46,9 @@ class PolicyRig(Rig):
     def pass_ms(self, duration_ms: int) -> None:
         """Let time pass, do what is due, and commit."""
         self.now_ms += duration_ms
-        self.ledger.run_due(self.now_ms, self.isolated)
-        if self.ledger.has_pending:
-            Commit(0, self.store, self.writing, self.ledger.harvest(self.now_ms)).run()
+        self.accumulator.run_due(self.now_ms, self.isolated)
+        if self.accumulator.has_pending:
+            Commit(0, self.store, self.writing, self.accumulator.harvest(self.now_ms)).run()
 
     def say(self, author: Author, *values: bytes) -> None:
         """Take records in and commit them, at once."""
@@ -315,7 +315,7 @@ def test_an_own_policy_replaces_the_schedule_and_survives_a_takeover():
     rig.say(a, a.claim(), a.say("one"))
     rig.say(a, own_policy(a, enabled=False))
     rig.pass_ms(20_000)
-    rig.ledger = rig._taken_over()
+    rig.accumulator = rig._taken_over()
     rig.say(a, a.say("two"))
     rig.pass_ms(20_000)
     assert rig.checkpoints == []
@@ -348,7 +348,7 @@ def test_an_own_policy_returns_when_the_deletion_is_undone(patches, returned, is
         rig.say(a, a.raw("DELETE", patch), a.claim())
         assert not rig.store.index[b"!policy\0a"]
         if is_taken_over:
-            rig.ledger = rig._taken_over()
+            rig.accumulator = rig._taken_over()
     undoing = encode_note(Note(id=f"automatic-{1 + len(patches)}-ab", type="automatic"))
     rig.say(a, own_policy(a, every_steps=5), a.raw("CHECKPOINT", undoing))
     assert rig.store.index[b"!policy\0a"] == encode_own_policy({"every_steps": 5, **returned})
@@ -366,6 +366,6 @@ def test_only_the_policy_of_an_existing_agent_hastens_a_commit():
     rig, a = PolicyRig(CheckpointPolicy(enabled=False)), Author("a")
     rig.pass_ms = lambda _: None  # which would commit
     rig.say(a, own_policy(a, enabled=False), a.claim(), a.say("1"))
-    assert not rig.ledger.is_awaited
+    assert not rig.accumulator.is_awaited
     rig.say(a, own_policy(a, interval="1m"))
-    assert rig.ledger.is_awaited
+    assert rig.accumulator.is_awaited

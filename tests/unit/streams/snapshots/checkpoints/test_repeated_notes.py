@@ -35,8 +35,8 @@ def kept(rig):
 
 
 def commit(rig):
-    rig.commit(batch := rig.ledger.harvest())
-    rig.ledger.committed(batch, 0)
+    rig.commit(batch := rig.accumulator.harvest())
+    rig.accumulator.committed(batch, 0)
 
 
 def take_over(rig):
@@ -107,10 +107,10 @@ def test_only_a_note_that_may_be_a_repeat_reads_the_topic_and_only_once(rig, aut
 def test_ids_that_have_left_memory_are_still_known(rig, author, monkeypatch):
     monkeypatch.setattr(known_ids, "_LEAST_ADDED", 1)
     rig.take(manual("x"), manual("y"))
-    batch = rig.ledger.harvest()
+    batch = rig.accumulator.harvest()
     rig.take(manual("during-the-commit"))
     rig.commit(batch)
-    rig.ledger.committed(batch, 0)
+    rig.accumulator.committed(batch, 0)
     rig.take((b"a", author.say("2")), manual("x"), manual("during-the-commit"))
     commit(rig)
     assert kept(rig) == {"x": 1, "y": 1, "during-the-commit": 1}

@@ -56,7 +56,7 @@ class ReleasedAgent(Rig):
 
     @property
     def life(self):
-        return self.ledger.lives.get(b"a")
+        return self.accumulator.lives.get(b"a")
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def rig():
 @pytest.mark.parametrize("due_at", [None, 2**42])
 def test_a_due_time_awaits_the_commit_that_lists_it(rig, due_at):
     rig.note(status=RUNNING, sleep=SleepNote(version=1, epoch=1, inbox_version=1, due_at=due_at))
-    assert rig.ledger.is_awaited == (due_at is not None)
+    assert rig.accumulator.is_awaited == (due_at is not None)
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_a_message_that_the_node_has_not_seen_wakes_the_agent_at_once(rig):
     rig.send()
     rig.sleep()
     assert rig.life.needs_route
-    assert list(rig.ledger.lives.woken) == [(b"a", 1)]
+    assert list(rig.accumulator.lives.woken) == [(b"a", 1)]
 
 
 def test_a_void_note_still_gives_an_entry_the_kind_that_only_its_route_had(rig):
