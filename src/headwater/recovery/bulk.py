@@ -4,6 +4,9 @@
 snapshots that :func:`read_chains` fetches. The other readers return only heads or life entries, for
 which the index and the tail are enough. A *portion* is the agents of one partition whose snapshots
 have arrived, so that they can be verified while more are fetched.
+
+A *life entry* is what the index keeps of an agent's lifecycle since its last deletion, such as its
+kind, status and labels. A *life note* changes it from outside of the chain, and needs no owner.
 """
 
 from __future__ import annotations
@@ -123,7 +126,9 @@ def agent_lives(
 def lives_in_tail(
     recovery: Recovery, partition: int, position: int, end: int | None
 ) -> Iterator[tuple[IndexEntry, LifeEntry]]:
-    """:func:`agent_lives` for the ids that have events from the compactor's ``position`` on."""
+    """:func:`agent_lives` with ``missing_ok``, for the ids that have events from the compactor's
+    ``position`` on. ``end`` is the end of the log from :meth:`Recovery.with_events_end`.
+    """
     until = recovery.tail_end(partition, position, end)
     events, _, _ = recovery.read_tail(partition, None, position, until)
     tails = _by_key(events)
@@ -177,7 +182,9 @@ def read_head_and_life(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEnt
 
 
 def read_life_until(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEntry, int]:
-    """Like :func:`read_head_and_life`, but also returns the offset after the last event read."""
+    """Like :func:`read_head_and_life`, but also returns the offset after the last event read, from
+    which the caller can follow the life.
+    """
     key, partition = agent_id.encode(), recovery.partition_of(agent_id)
     index, tails, end = _read_index_and_tails(recovery, partition, {key}, lives=True)
     indexed_head = (index.entry(key) or _no_entry(key)).head
@@ -197,7 +204,7 @@ def _entries(
     index: IndexPartition, tails: Mapping[bytes, object], wanted: set[bytes] | None
 ) -> Iterator[tuple[bytes, IndexEntry]]:
     """Yield the key and entry of each wanted agent (None: of all, without inboxes), sorted by key.
-    An agent that the index lacks gets an empty entry.
+    An agent that the index lacks gets an empty entry. One with an undecodable entry is left out.
     """
     keys = {*index.entries, *index.lives, *tails} if wanted is None else wanted
     for key in sorted(keys):
@@ -222,9 +229,10 @@ def owned_heads(
 def recover_many(
     recovery: Recovery, agent_ids: Iterable[str] | None = None
 ) -> Iterator[Recovered | Failed]:
-    """Recover ``agent_ids`` (None: all that exist), in the order in which the log has them.
+    """Recover ``agent_ids`` (None: all that exist, except inboxes and Headwater's own agents).
 
-    Yields a :class:`Failed` for an agent that cannot be recovered, and continues.
+    They are yielded partition by partition, in the order in which their snapshots arrive. Yields a
+    :class:`Failed` for an agent that cannot be recovered, and continues.
     """
     names = None if agent_ids is None else list(agent_ids)
     asked_for = names is not None
@@ -334,10 +342,11 @@ class _Portion:
 def read_chains(
     recovery: Recovery, partition: int, entries: Mapping[bytes, IndexEntry]
 ) -> Iterator[list[ReadAgent]]:
-    """Read the snapshots that index entries list, in portions of up to about a megabyte.
+    """Read the snapshots that index entries list. A portion is cut once it exceeds a megabyte.
 
-    An agent is yielded as soon as its chain is complete. Agents with missing records come last. The
-    first portion is empty; see :meth:`Reader.scan`.
+    An agent is yielded as soon as its chain is complete. Agents with missing records, or without
+    snapshots, come last. Taking the first portion starts the fetch, so that portion is usually
+    empty; see :meth:`Reader.scan`.
     """
     incomplete = {key: ReadAgent(key=key, entry=entry) for key, entry in entries.items()}
     agent_at: dict[int, ReadAgent] = {}  # by the offset of each snapshot that has not arrived
@@ -555,7 +564,10 @@ def _read_index_and_tails(
     lives: bool = False,
     may_be_stale: bool = False,
 ) -> _IndexAndTails:
-    """Read the index entries and tails of some agents (None: of all) in a partition."""
+    """Read the index entries and tails of some agents (None: of all) in a partition.
+
+    ``lives`` adds their life entries. ``may_be_stale`` is as in :func:`look_many`.
+    """
     read_index = partial(recovery.index_of, partition, wanted, lives=lives)
     if may_be_stale:
         index, log_end = read_index(), None

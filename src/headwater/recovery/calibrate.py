@@ -41,7 +41,7 @@ _CANDIDATES = 256
 _SAMPLED_FROM = 8192
 """Candidates are drawn from this many agents at the start of a partition's list."""
 _BULK_BYTES = 32_000_000
-"""The bytes that are recovered at once to measure the bulk rate."""
+"""About this many bytes, or all if there are fewer, are recovered to measure the bulk rate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +165,9 @@ class Predictor:
                 return
 
     def _sample_keys(self, partition: int, count: int) -> list[bytes] | None:
-        """A sample of a partition's first agents; None if it has no lists."""
+        """A sample of a partition's first agents, from the index's list of existing ones. None if
+        that list cannot be read, which makes ``index_of`` read the whole partition.
+        """
         with suppress(PagesOutdated):
             if (listed := self._recovery.lists(partition)) is not None:
                 lists, _ = listed
@@ -246,7 +248,7 @@ def _spread(candidates: Sequence[_Candidate]) -> list[_Candidate]:
 
 
 def _newest_chains(entries: Sequence[IndexEntry]) -> Iterator[IndexEntry]:
-    """The agents with the newest chains, up to ``_BULK_BYTES`` in total.
+    """The agents with the newest chains, until they have at least ``_BULK_BYTES`` in total.
 
     Their records lie close together with few others between them, as in a recovery of all agents.
     """

@@ -40,6 +40,7 @@ from headwater.recovery.log_reader import LogReader
 
 # A record ends with its patch's length, the patch, and a time of at most 10 bytes. So the last
 # bytes show whether a record may be a DELETE, without decoding it. They may also match by chance.
+# The patch of a DELETE has one byte, and Avro encodes the length 1 as 0x02.
 _LAST_BYTES = 12
 _KEEPS, _ERASES = b"\x02" + KEEPS, b"\x02" + ERASES
 

@@ -110,6 +110,7 @@ class SearchResult(NamedTuple):
     """
     search: Search
     events: Events
+    """The events that the search has read. A repair continues with them after the indexed head."""
 
 
 def find_last(
@@ -127,6 +128,8 @@ def find_last(
     Reads the agent's partitions of snapshots and events from start to end, the events at least up
     to offset ``until``. Raises :class:`SourceUnanswered` if no layer verifies the state and a
     source could not be read.
+
+    ``NEWEST`` selects all snapshots in the log: ``OLDER`` and ``CHECKPOINT`` alone select nothing.
     """
     agent_id = entry.head.agent_id
     search = Search(entry.head, entry.snapshot_hash, log.read_events)
@@ -227,7 +230,10 @@ class Search:
             self.unanswered.append(attempt)
 
     def increments_after(self, version: int) -> list[Snapshot]:
-        """The intact increments of all layers that have changes after ``version``, oldest first."""
+        """The intact increments of all layers that have changes after ``version``, oldest first.
+
+        A repair that goes back to ``version`` stores them, in case the missing snapshot is found.
+        """
         intact = {}
         for increments in self._increments.values():
             for snapshot in increments:

@@ -5,7 +5,9 @@
 - :func:`read_index` and :func:`read_entry` scan a partition once, and need no pages.
 
 The first two keep only recent records, in an :class:`IndexTail`, and find older ones through
-:mod:`headwater.recovery.pages`.
+:mod:`headwater.recovery.pages`. The *pages* locate the newest record of each key before their
+*root*, which the compactor's position record points to. The *lists* have the ids of agents by
+label, kind and the like.
 """
 
 from __future__ import annotations
@@ -92,7 +94,7 @@ class IndexPartition:
     skips: set[bytes] = field(default_factory=set)
     """The digests of events that operators decided to skip. Partitions may share this set."""
     lives: dict[bytes, bytes] = field(default_factory=dict)
-    """The life entries, by agent."""
+    """The life entries, by agent: its kind, status, labels and so on since its last deletion."""
     others: dict[bytes, bytes] = field(default_factory=dict)
     """The other records that pages cover, by their whole keys, which begin with ``!``."""
     pointer: RootPointer | None = None
@@ -302,6 +304,9 @@ class PolledIndex:
         on_position: Callable[[int, Message | None, float], object] = lambda *_: None,
     ) -> None:
         self._on_position = on_position
+        """Gets the partition, its position record and the time of each read, so that the check of
+        the position need not read that record again.
+        """
         self._topic = scans.topic("index")
         self._points = points
         self._partition = partition
@@ -386,8 +391,8 @@ class PolledIndex:
         return renew
 
     def lists(self) -> tuple[IndexLists, int] | None:
-        """The current lists, and the compactor's position to which they belong. None unless they
-        are complete.
+        """The current lists, and the compactor's position to which they belong. None if there are
+        none, or if the life entries behind them still lack information that only ``routes`` has.
         """
         asked_s = suspended_clock()
         with self._lock:
@@ -456,6 +461,7 @@ class PolledIndex:
 
 
 def _identity(record: Message) -> object:
+    """What identifies a record. After a truncation, another record may have the same offset."""
     return record.offset(), record.timestamp(), record.value()
 
 
@@ -576,7 +582,7 @@ class IndexFollower:
         return None
 
     def partition(self, partition: int) -> IndexPartition | None:
-        """A copy of one whole partition, if all of it is in memory."""
+        """A copy of one partition without ``others`` and ``pointer``, if all of it is in memory."""
         self.wait()
         with self._lock:
             tail = self._partitions.get(partition)

@@ -1,4 +1,8 @@
-"""Reads of the topics ``events`` and ``index``, without folding or verifying their records."""
+"""Reads of the topics ``events`` and ``index``, without folding or verifying their records.
+
+The *tail* of a partition is its events after the compactor's position. An agent's *life* is what
+the index keeps of its lifecycle since its last deletion, such as its kind, status and labels.
+"""
 
 from __future__ import annotations
 
@@ -99,9 +103,12 @@ class LogReader:
         """
         self._pools = self.points, self.near, self.scans, self.undecided
         self.guard = self.points.guard
+        """Its ``check`` raises :class:`TopicsReplaced` if a topic was created anew."""
         survey = ReaderSurvey(self.points, self.undecided)
         self.check_position = PositionCheck(self.points, self.undecided, survey)
+        """Raises if a partition lacks records that its index refers to, as after a truncation."""
         self.follower = EventFollower(config)
+        """Buffers the recent events of the partitions in which this process follows agents."""
         self.transactions = TransactionOutcomes(
             config.topic("events"),
             config.read_timeout.total_seconds(),
@@ -136,7 +143,9 @@ class LogReader:
 
     @property
     def is_distant(self) -> bool:
-        """Whether reads should overlap; see :mod:`headwater.kafka.consume.overlap`."""
+        """Whether round trips to Kafka are so slow that reads should overlap; see
+        :mod:`headwater.kafka.consume.overlap`.
+        """
         return self.points.is_distant
 
     def connect(self, *others: Callable[[], object]) -> None:
@@ -165,7 +174,8 @@ class LogReader:
         """Call ``read``, which reads the index. Return its result and :meth:`events_end`.
 
         The end is asked for during the read, which saves time only if Kafka is distant. Otherwise
-        it is None. With ``is_glance``, the partition's position is not checked.
+        it is None. ``is_glance`` says that the events will come from the follower's buffer. The
+        partition's position is then not checked.
         """
         if not self.is_distant:
             return read(), None
@@ -180,6 +190,7 @@ class LogReader:
         """Follow the index only in the ``own`` partitions, and where events are followed."""
         if self._index is not None:
             numbers = range(self.partitions)
+            # The follower's position is 0 in a partition that it does not follow.
             self._index.narrow(lambda: own().union(filter(self.follower.position, numbers)))
 
     def stay_connected(self) -> None:
@@ -249,7 +260,8 @@ class LogReader:
     def followed_ends(self, partitions: Sequence[int]) -> list[int | None]:
         """The ends of several partitions of events, by one request to each leader.
 
-        An end is None if the follower lacks the partition, or if its leader has not answered.
+        They serve as ``until`` in :meth:`recent_events`. So an end is None if the follower lacks
+        the partition. It is also None if the partition's leader has not answered.
         """
         ends: dict[int, int] = {}
         followed = {
@@ -330,7 +342,9 @@ class LogReader:
     def index_of(
         self, partition: int, keys: Collection[bytes] | None, *, lives: bool = False
     ) -> IndexPartition:
-        """A partition of the index with at least the entries of some agents (None: of all)."""
+        """A partition of the index with at least the entries of some agents (None: of all). With
+        ``lives``, it is certain to have their life entries, too.
+        """
         if keys is None:
             return self.index(partition)
         return self._paged(partition, keys, lives=lives) or self.index(partition)
@@ -350,7 +364,8 @@ class LogReader:
         """An agent's index entry, and its events as far as the follower has read.
 
         They include at least the events below ``until``. None means the end of the log, which takes
-        one request. Returns None if the follower lacks events of the tail.
+        one request. Returns None if the follower lacks events of the tail, or if the read meets a
+        terminal error. The caller then has to read from the brokers.
         """
         key, partition = agent_id.encode(), self.partition_of(agent_id)
         buffered_since = self.follower.recent_since(partition)
@@ -484,6 +499,9 @@ class LogReader:
         return index
 
     def _has_replicated_index(self, partition: int) -> bool:
+        """Whether the index could have come from a former leader. An unknown number of replicas
+        counts as several.
+        """
         with self.scans.lend() as reader:
             return reader.replicas(self.config.topic("index"), partition) != 1
 

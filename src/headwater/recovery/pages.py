@@ -51,8 +51,8 @@ _FIRST_LOOK, _LOOK_GROWTH = 8, 8
 _CACHED_PAGES, _CACHED_LIST_PAGES = 128, 32
 _MOST_AT_ONCE = 16
 _KEPT_ROWS = 4096
-"""How many rows are kept of each run that outgrows the page cache. A batch of agents asks for the
-same keys at each of its steps.
+"""How many rows are kept of each run that would fill more than half of the page cache. A batch of
+agents asks for the same keys at each of its steps.
 """
 _NEAR_OFFSETS = 16
 """Two records count as close together if their offsets differ by at most this."""
@@ -70,7 +70,8 @@ def pointer_in(position: Message) -> RootPointer | None:
 
 
 def find_tail(index: TopicReader, partition: int, first: int, end: int) -> int | None:
-    """The offset of a partition's current root, or ``first`` if a small partition has none.
+    """The offset from which a look-up has to read a partition: that of its current root, or
+    ``first`` if it has no position record or is too small for a root.
 
     Returns None if the last commit was made by a compactor that writes no pages, or if the root is
     before ``first``.
@@ -99,7 +100,9 @@ def _rows_in(page: bytes) -> Rows:
 
 
 def _places(level: int, run: PageRun, numbers: Iterable[int]) -> dict[int, Hashable]:
-    """The places in the cache of a run's pages with these numbers, by offset."""
+    """The places in the cache of a run's pages with these numbers, by offset. A run's ``level`` is
+    its index among the runs of the root.
+    """
     return {run.first + number: (level, number) for number in numbers}
 
 
@@ -322,7 +325,7 @@ class IndexLists:
     root: PageRoot = field(default_factory=PageRoot)
     changes: Rows = field(default_factory=dict)
     has_waits: bool = False
-    """As in `RootPointer`; only readers set it."""
+    """Whether the lists have all waiting agents, as in `RootPointer`. Only readers set it."""
 
     @cached_property
     def _sorted(self) -> list[tuple[bytes, int]]:
@@ -359,5 +362,5 @@ class IndexLists:
         return {row for row in rows if found.get(row, GONE) == GONE}
 
     def counts(self) -> dict[bytes, int]:
-        """The numbers of agents by the value of their stage."""
+        """The numbers of agents by the value of their `LifeStage`, such as asleep or done."""
         return counted(self.root.counts, self.changes)

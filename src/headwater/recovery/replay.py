@@ -146,7 +146,8 @@ class PartitionReplay:
         start: int = 0,
     ) -> Iterator[ReplayStep]:
         """Fold the events of some agents (None: of all) before offset ``until``, and yield a step
-        for each. Pass ``start`` to continue where an earlier call ended.
+        for each that passes ``accept``. An agent's first event also yields a ``BEGINS`` step. Pass
+        ``start`` to continue where an earlier call ended.
         """
         begun: set[bytes] = set()
         start = max(start, self._first)
@@ -197,7 +198,9 @@ class PartitionReplay:
 
 
 def _follows_loss(change: StateChange, head: Head) -> bool:
-    """Whether a repair or a rebuild has replaced the state after records that are lost."""
+    """Whether a repair, a partial restore or a rebuild has replaced the state after records that
+    are lost. The replay cannot admit such a record, so it has to begin again after it.
+    """
     is_mend = change.session_id == "repair" or change.node_id == WRITER
     return is_mend and change.kind in RESETTING and change.sequence > head.sequence + 1
 
@@ -439,8 +442,8 @@ def history(recovery: Recovery, agent_id: str) -> Iterator[Entry]:
 def _description(change: StateChange, noted: set[str]) -> str:
     """Describe a record in one line.
 
-    ``noted`` collects the ids of checkpoints, because only the first note of an id makes a
-    checkpoint.
+    A *note* in a record makes or deletes a checkpoint. ``noted`` collects the ids of checkpoints,
+    because only the first note of an id makes one.
     """
     try:
         note = read_note(change)

@@ -273,6 +273,7 @@ class _PartitionCheck:
             for key, result in recoveries.items()
             if isinstance(result, _RecoverySummary)
         }
+        # The recoveries read the index after `_read_index`, so none should end before its position.
         if min(ends.values(), default=end) < self._position:
             raise LogEndsEarlier(
                 f"partition {self._partition} of the index went back between reads"
@@ -375,7 +376,9 @@ class _PartitionCheck:
 
 
 def is_undecided(failed: Failed) -> bool:
-    """Whether an error leaves open whether the agent's records are correct."""
+    """Whether an error leaves open whether the agent's records are correct, as an outage does. Such
+    an agent must not be reported as damaged.
+    """
     return not (is_answer(failed.error) or isinstance(failed.error, VERIFICATION_ERRORS))
 
 

@@ -102,6 +102,7 @@ class AgentLog:
         self.subscription.close()
 
     def _arrived_until(self) -> int:
+        """The offset below which records have arrived. Raises the error of a failed follower."""
         self._recovery.follower.check()
         return max(self.subscription.position, self.subscription.next_offset)
 
@@ -185,5 +186,8 @@ class AgentLog:
 
 
 def _needs_parts(agent: FoldedAgent, change: StateChange) -> bool:
+    """Whether folding a change needs a read from the brokers: its patch is stored in other records.
+    The patch of a refused change is never applied, so its parts are not read.
+    """
     is_large = change.kind in PATCHING and is_in_parts(change.patch)
     return is_large and admit(agent.head, change) is Admission.ADMITTED

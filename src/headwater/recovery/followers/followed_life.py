@@ -1,4 +1,8 @@
-"""An agent's head and life entry, kept up to date from the records that the follower has anyway."""
+"""An agent's head and life entry, kept up to date from the records that the follower has anyway.
+
+The *life entry* describes the agent's lifecycle since its last deletion, such as its status and
+whether it has finished. A *glance* reads it from the follower, and may lack the newest records.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,10 @@ class FollowedLife:
         return self._take(KnownLife(head, recent.life, 0), recent.events, recent.end)
 
     def catch_up(self, until: int) -> KnownLife | None:
-        """After a glance, add the records below ``until``, which the follower may have lacked."""
+        """After a glance, add the records below ``until``, which the follower may have lacked.
+
+        A life that was read from the brokers is returned as it is, even if it ends earlier.
+        """
         if self.known is None or not self.known.is_glanced:
             return self.known
         return self._advance(until) or self.read()

@@ -51,7 +51,9 @@ class InboxCopy(FollowedAgent):
 
     def read(self, until: int = 0) -> None:
         """Fold the records that have arrived, and wait for the records below ``until``."""
-        until = max(until, self.next_offset)  # an isolated broker has an older log
+        # `read_arrived` may recover the inbox from an isolated broker, which has an older log. The
+        # result must still include all that was read before.
+        until = max(until, self.next_offset)
         self.read_arrived(block=True)
         if self.next_offset < until:
             self.read_through(until - 1)
@@ -71,6 +73,7 @@ class InboxCopy(FollowedAgent):
 
     def has_read(self, until: int) -> bool:
         """Whether ``messages`` has the records below an offset."""
+        # Unlike `self.next_offset`, the log's offset also moves past the records of other agents.
         return self.is_loaded and self._follow().next_offset >= until
 
     def _take_all(self, records: Records) -> None:

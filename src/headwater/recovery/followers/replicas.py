@@ -44,7 +44,7 @@ class ReplicaState(NamedTuple):
     """The recovery from which the replica began. Use ``agent`` instead of its state."""
     agent: FoldedAgent
     next_offset: int
-    """The offset after the agent's own last record."""
+    """The offset after the agent's own last record, or the end of ``found`` if that is later."""
     end: int
     """``agent`` includes every record of its partition below this offset."""
     past: CausalPast
@@ -121,7 +121,9 @@ class StateReplicas:
         return list(self._held)
 
     def follow(self, found: Iterable[Recovered]) -> None:
-        """Follow these agents from now on. The caller must not use their states any more."""
+        """Follow these agents from now on, except those that are deleted or do not fit. The caller
+        must not use their states any more.
+        """
         for recovered in found:
             size_bytes = len(pack(recovered.agent.document))
             with self._lock:
@@ -160,7 +162,7 @@ class StateReplicas:
         return None
 
     def newest(self, agent_id: str) -> Recovered:
-        """An agent at the end of its log, whether it exists or not. It is followed from now on.
+        """An agent at the end of its log, whether it exists or not. It is passed to :meth:`follow`.
 
         If the agent is already followed, or is new in a followed partition, the only request is for
         the end of the log. The caller may fold records into the result. For any other change, it
@@ -179,7 +181,7 @@ class StateReplicas:
                 )
         if (found := recovery.recover_recent(agent_id, None)) is None:
             found = recovery.recover_or_empty(agent_id)
-        recovery.check_position(found.partition)
+        recovery.check_position(found.partition)  # which `recover_recent` may not have done
         self.follow([replace(found, agent=found.agent.share())])
         return found
 
@@ -247,7 +249,7 @@ class StateReplicas:
 
     def _make_room(self, size_bytes: int) -> bool:
         """Drop the least recently read agents if needed, and return whether ``size_bytes`` more
-        fit. A standby drops none. The caller holds the lock.
+        fit. A standby drops none, and is not limited by ``_MOST_AGENTS``. The caller has the lock.
         """
         room_bytes = self._limit_bytes - size_bytes
         is_full = self._size_bytes > room_bytes or len(self) >= _MOST_AGENTS
@@ -344,6 +346,7 @@ class StateReplicas:
                     self._drop(held)
                     return
         except RetryableError as error:
+            # The log raises this between two records, so what was folded can still be published.
             log.debug("agent %s is not up to date: %s", found.agent_id, error)
             self._closed.wait(_WAIT_S)
         except HeadwaterError as error:

@@ -1,4 +1,7 @@
-"""Reads an agent's checkpoints, from their topic and from events after the compactor's position."""
+"""Reads an agent's checkpoints, from their topic and from events after the compactor's position.
+
+A *note* is the patch of a CHECKPOINT or BARRIER event that makes or deletes a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +125,9 @@ def head_of(recovery: Recovery, agent_id: str, until: int | None = None) -> Head
 
 
 def glanced_head(recovery: Recovery, agent_id: str, until: int | None) -> Head | None:
-    """An agent's head from :meth:`Recovery.recent_events`; None if those are not enough."""
+    """An agent's head from the events that this process already follows; None if those are not
+    enough. It may lack the records from ``until`` on; see :meth:`Recovery.recent_events`.
+    """
     recent = recovery.recent_events(agent_id, until)
     if recent is None:
         return None
@@ -164,6 +169,7 @@ def own_policy_of(recovery: Recovery, agent_id: str, *, must_exist: bool) -> byt
     entry = index.entry(key)
     held = _AgentCheckpoints(genesis(agent_id) if entry is None else entry.head)
     held.policy = index.others.get(policy_key, b"")
+    # The last deletion has kept a policy, which returns if an event of the tail undoes it.
     held.checkpoints[DELETED] = index.others.get(deletion_key) or None
     _read_tail(recovery, agent_id, held, index.next_offset, None)
     if must_exist:

@@ -194,7 +194,7 @@ class Past:
             return Point(FoldedAgent(entry.head, new_document()), self.position)
         point = self._nearest(lambda _: True)
         if point.agent.head.hash != entry.snapshot_hash:
-            # Some snapshots are damaged or missing, so events have to close the gap.
+            # Some snapshots are damaged or missing, so their changes have to come from the events.
             point = self._fold_events(point, self.position)
             if point.agent.head.hash != entry.head.hash:
                 raise Missing("neither its snapshots nor its events lead to the indexed head")
@@ -227,8 +227,9 @@ class Past:
     def _is_connected(self, chain: SnapshotChain, following: Pointer | None) -> bool:
         """Whether the snapshots of a chain connect, and lead to the hash that the chain must reach.
 
-        An unreadable snapshot is no evidence against the ones before it, but a snapshot of another
-        history is.
+        If not, the chain is not used, and the state is folded from the events alone. An unreadable
+        snapshot is no evidence against the ones before it, but a snapshot of another history is.
+        ``following`` is the chain's first snapshot that was not folded.
         """
         if following is None and chain.hash is None:
             return True  # the whole chain was folded, and there is no hash to compare with

@@ -83,7 +83,9 @@ def find_replaced(recovery: Recovery, agent_id: str, version: int) -> Point | No
 
 
 def read_letters(recovery: Recovery, start: int = 0) -> Iterator[DeadLetter]:
-    """The dead letters that were not delivered again, oldest first, from an offset on."""
+    """The dead letters that are not closed, oldest first, from an offset on. A letter is closed
+    once it was delivered again or skipped, or was found to repeat another.
+    """
     table = read_letter_table(recovery, start=start)
     return (
         letter
@@ -93,8 +95,8 @@ def read_letters(recovery: Recovery, start: int = 0) -> Iterator[DeadLetter]:
 
 
 def read_letter_table(recovery: Recovery, until: int | None = None, start: int = 0) -> LetterTable:
-    """All dead letters, including at least the ones below offset ``until``. The letters of erased
-    agents are returned without their content.
+    """The dead letters from offset ``start`` on, including at least the ones below ``until``. The
+    letters of erased agents are returned without their content.
     """
     topic = recovery.scans.topic("dead-letters")
     first, end = topic.range(0)  # a scan fails if an erasure rewrites the topic under it
@@ -123,6 +125,7 @@ def _read_remains(recovery: Recovery, prefix: bytes) -> Remains | None:
             letter = decode_letter(message.value() or b"")
         except VERIFICATION_ERRORS:
             continue
+        # Pieces of remains have the offset -1, since they are not copies of a record.
         if letter.offset < 0 and letter.key and letter.key.startswith(prefix):
             by_key.setdefault(letter.key, bytearray()).extend(letter.value or b"")
     for key, whole in reversed(by_key.items()):

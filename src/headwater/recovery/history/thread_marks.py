@@ -3,6 +3,8 @@
 An agent gives its graph's runs a random *work* id, and keeps that id in a *mark* in its state. The
 thread's runtime entry `WORK` names the work that last fenced the thread, and the thread's version
 before that work. These versions form a chain, which a restore of the thread alone does not change.
+The mark and that entry also have a random *life* id, which tells the agent's work from that of an
+earlier agent with the same id.
 """
 
 from __future__ import annotations
@@ -94,7 +96,9 @@ def _as_mark(fields: Any) -> ThreadMark:
 
 
 def awaits_rewind(agent_id: str, document: Document, thread: Document) -> bool:
-    """Whether a hosted graph was restored, so that its next run returns its thread to the past."""
+    """Whether a hosted graph was restored, so that its next run returns its thread to the past.
+    That would drop other writes to the thread, so they are refused until then.
+    """
     mark = next_mark(document, agent_id)
     if mark.thread != agent_id:  # a fork at its beginning
         return mark.work_in(thread) is not None
@@ -104,7 +108,10 @@ def awaits_rewind(agent_id: str, document: Document, thread: Document) -> bool:
 def before_any_work(
     read: ReadVersion, agent_id: str, thread: Document, mark: ThreadMark
 ) -> Document:
-    """A fork's thread before the fork first ran: the copy of its origin's thread at ``mark``."""
+    """A fork's thread before the fork first ran: the copy of its origin's thread at ``mark``.
+
+    The caller has checked that ``thread`` began as such a copy.
+    """
     while WORK in runtime_of(thread):
         thread = _before_last_work(read, agent_id, thread, mark)
     return thread

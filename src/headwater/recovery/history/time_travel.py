@@ -60,7 +60,7 @@ class PastState:
         target = self.recovered
         try:
             check_structure(target.agent.document, target.agent_id)
-            if not target.agent.document["session_id"]:
+            if not target.agent.document["session_id"]:  # the empty state
                 raise invalid_state(target.agent_id, "session_id", "it had no state yet")
         except InvalidState as error:
             raise InvalidState(
@@ -237,6 +237,7 @@ class _MomentFinder:
         if version < 0:
             raise Missing("versions start at 0")
         point = self.past.at_version(version)
+        # `Past` returns the empty state for any id, without a look at the log.
         if version == 0 and self.past.is_unknown():
             raise AgentNotFound(f"agent {self.past.agent_id!r} is not in the log")
         return point
@@ -246,6 +247,7 @@ class _MomentFinder:
         limit_ms = milliseconds(moment)
         topic = self._recovery.undecided.topic("events")
         first, end = topic.range(self._partition)
+        # Once events were deleted, the broker's own search by time may miss a record (KAFKA-6662).
         first_after = topic.first_kept_after if first else topic.first_after
         later = first_after(self._partition, limit_ms)
         try:
@@ -332,7 +334,8 @@ class _MomentFinder:
     def _guess_from_id(self, name: str) -> tuple[Point, bytes] | None:
         """The state at the version in a checkpoint's id, and its hash; None if that fails.
 
-        This runs while another thread still searches for the checkpoint's record.
+        This runs while another thread still searches for the checkpoint's record. The hash then
+        shows whether the guess is the checkpoint's state.
         """
         match = _VERSION.search(name)
         entry = self.past.entry

@@ -114,5 +114,5 @@ class TimelineReader:
                 timeline.take_messages(ops_in(change.patch), change.node_id)
         elif is_admitted:
             timeline.take_record(change, headers_of(step.event), step.replay.agent)
-        elif change.kind == "BARRIER":
+        elif change.kind == "BARRIER":  # never admitted, but it may report a failure or a life note
             timeline.take_barrier(change, headers_of(step.event))
