@@ -49,9 +49,13 @@ T = TypeVar("T")
 CALLS_PER_BATCH = 256
 _THREADS = 32
 _LEAST_SIZE, _BATCH_S = 16, 2.0
-"""On a slow machine batches shrink to take so long, or the reconciler would join in their work."""
+"""On a slow machine, batches shrink until their own work takes `_BATCH_S`, but not below
+`_LEAST_SIZE` calls. Otherwise the compactor's reconciler would join in their work.
+"""
 _GATHER_S, _LONGEST_GATHER_S = 0.02, 0.1
-"""While a batch is under way, the next one begins so long after it, for each of its calls."""
+"""The next batch waits for those under way, and gathers calls meanwhile. From the start of the last
+batch, it waits up to `_GATHER_S` for each call of that batch, and `_LONGEST_GATHER_S` at most.
+"""
 
 
 class _SharedCall(NamedTuple):
@@ -67,7 +71,9 @@ type Staged[T] = Generator[object, Any, T]
 
 
 def in_batch() -> Staged[bool]:
-    """Let the other calls of the batch come as far; whether there are any."""
+    """Let the other calls of the batch come as far. Returns whether this call is in a batch, even
+    if the others have ended; False if it runs alone, as after :func:`apart`.
+    """
     return bool((yield None))
 
 
@@ -121,7 +127,9 @@ class _Member:
         self.error: BaseException | None = None
 
     def advance(self) -> object:
-        """Run the call to its next ``yield``, and return what it yields; None if it has ended."""
+        """Run the call to its next ``yield``, and return what it yields. That is None for
+        :func:`in_batch`, and also if the call has ended, which ``outcome`` then shows.
+        """
         try:
             if (error := self.error) is None:
                 return self.context.run(self.call.send, self.answer)
@@ -220,7 +228,9 @@ class CallBatcher:
 
     async def join(self, call: Staged[T], kind: str) -> T:
         """:meth:`submit` for a task. Where that is cancelled, the call is stopped and awaited.
-        However many calls of one ``kind`` wait, those of another come in the next batch.
+
+        An event loop submits at most `CALLS_PER_BATCH` calls of one ``kind`` at a time, so a call
+        of another kind does not queue behind the rest.
         """
         async with places_of_loop(kind, CALLS_PER_BATCH):
             return await as_task_call(partial(self.submit, call))
@@ -300,6 +310,9 @@ class CallBatcher:
         return busy_s
 
     def _begin(self, call: Callable[[], Any], *, is_own: bool = False) -> _SideWork:
+        """Hand a call to another thread. If it ``is_own``, or there are no threads, the call is
+        left for `_SideWork.result` to make.
+        """
         if self.has_threads and not is_own:
             return _SideWork(self._beside.submit(call), call)
         return _SideWork(Future(), call)

@@ -25,7 +25,9 @@ class StartRequest:
     start: StartRecord
     task: Any
     version: int | None = None
-    """The state version of the kind."""
+    """The state version of the kind. It is None for a class without migrations, and `NODES_VERSION`
+    if the kind is given by its name.
+    """
     former: Collection[str] = ()
     """The former names of the kind."""
     upgrade: Upgrade | None = None
@@ -33,8 +35,10 @@ class StartRequest:
     parent_version: ParentVersion | None = None
     """For a start on behalf of another agent or a message. Raises if the start is late."""
     send: Callable[[Document, bool], Staged[None]] | None = None
-    """Stores messages, given the state and whether it is new. It runs before the agent is routed,
-    so that the first step finds them. A stopped agent then stays stopped."""
+    """Stores messages, given the state and whether this start has written the id's first record. It
+    runs before the agent is routed, so that the first step finds them. A stopped agent then stays
+    stopped.
+    """
 
     @property
     def is_direct(self) -> bool:

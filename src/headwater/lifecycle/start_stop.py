@@ -3,6 +3,10 @@
 The act of a start is the agent's first change, which decides between rival starts. Its labels, and
 a route without a node, which nodes pick up, are derived from that.
 
+A *life* is an id's versions between two deletions, and a *successor* is the agent of a later life.
+A *life entry* has what the log says about an agent's kind, status and outcome. The topic ``routes``
+repeats that, so a route may be late, lost, or left from an earlier life.
+
 Notes:
 - A new agent's kind can be any name, because its node may start later.
 - ``hw.stop`` returns once no further step can run, even if the agent has no node or its node is
@@ -138,8 +142,10 @@ class AgentLives:
         if_finished: Callable[[], Staged[bool]] | None = None,
     ) -> Staged[bool]:
         """See ``Client.start``. Returns whether this call has created the agent, or for a finished
-        agent the result of ``if_finished``. ``found`` is a glance at the agent, which the caller no
-        longer uses.
+        agent the result of ``if_finished``, with which a client repeats the start after a barrier.
+
+        ``found`` saves a read. It may lack the agent's newest records, and the caller no longer
+        uses it.
         """
         recovery, start = self._context().recovery, request.start
         found = found or (yield from reading_recent_agent(recovery, agent_id))
@@ -159,6 +165,7 @@ class AgentLives:
 
         first = start_of(document)
         is_of_other_life = route and first and not route.is_of_life(first.epoch, first.kind)
+        # The route, unless it is from before this agent's start.
         present = None if created or is_of_other_life else route
         kind = present.kind if present else (first or start).kind
         self._check_may_start(agent_id, request, written, kind)
@@ -185,6 +192,7 @@ class AgentLives:
         start, document = request.start, written.document
         if start.parent is not None and not written.is_own:
             self._check_is_child(agent_id, document, start.parent, request.parent_version)
+        # Only the deletion of an agent with relatives takes several writes.
         if request.is_direct and has_relatives(agent_id, document):
             self._check_not_being_deleted(agent_id)
         # A node writes the present name of a renamed kind into the route.
@@ -199,7 +207,7 @@ class AgentLives:
     def _check_is_child(
         self, agent_id: str, document: Document, parent: str, parent_version: ParentVersion | None
     ) -> None:
-        """For a spawn that has found an agent under its id."""
+        """For a spawn that has found an agent under its id: raise unless it is the child."""
         if self._is_child(parent, document):
             return
         recovery = self._context().recovery
@@ -216,6 +224,9 @@ class AgentLives:
             )
 
     def _route(self, agent_id: str) -> Route | None:
+        """An agent's route, if possible without a read of all older records of ``routes``. For an
+        agent without a recent route, one that is derived from its life entry usually stands in.
+        """
         recovery, directory = self._context().recovery, self._context().directory
         if (recent := directory.recent_route(agent_id)).is_certain:
             return recent.route or resting(recovery, agent_id)
@@ -232,11 +243,17 @@ class AgentLives:
         return directory.route(agent_id) or resting(recovery, agent_id)
 
     def _is_child(self, parent: str, document: Document) -> bool:
-        """Of the parent's present life: that of a deleted one can be restored by itself."""
+        """Whether an agent was spawned in the parent's present life. The parent's id is not enough,
+        since the child of a deleted parent can be restored by itself.
+        """
         spawned = runtime_of(document).get(SPAWNED)
         return parent_of(document) == parent and (not spawned or self.has_version(parent, spawned))
 
     def _derive_start(self, agent_id: str, start: StartRecord, stale: Route | None) -> Staged[None]:
+        """Write the labels of a start, and its route without a node. ``stale`` is the route that
+        the id had before. Old labels are then replaced, and the new route gets at least that
+        route's epoch, so that it is not outranked.
+        """
         directory, labels = self._context().directory, dict[str, Route | None]()
         if stale is not None:
             directory.derive_labels(agent_id, start.labels)
@@ -257,17 +274,20 @@ class AgentLives:
         head, document = found.head, found.agent.document
         # A claim that has met the DELETE revives an id, and its process may have died.
         is_blank = head.exists and head.version and not document["session_id"]
+        # A spawn never adopts an existing agent, as other starts do.
         is_taken = head.exists and not is_blank and start.parent
         if is_taken or start_of(document) or self.is_routed(found, route):
             return _FirstChange(False, document)
         check_first_start(found.agent_id, start.kind)
         spawned = request.parent_version(found) if request.parent_version else None
         with suppress(Conflict), releasing(self._open_for_start(found)) as session:
+            # The session may have waited for an owner, and so have a newer state.
             if start_of(session._document) or (start.parent and session._document["session_id"]):
                 return None
             if is_blank:
                 delete_inherited_inbox(self._context(), session.recovered, is_owner=head.owned)
             with suppress(AgentOwned):
+                # The last epoch before the start, not counting this session's own claim.
                 first = start._replace(epoch=max(head.epoch, session.epoch - 1))
                 draft = partial(
                     self._draft_start, session, first, request.task, request.version, spawned
@@ -294,7 +314,10 @@ class AgentLives:
         spawned: int | None,
         state: StateView,
     ) -> None:
-        """A new state gets the kind's state version, or else the connection's."""
+        """Write a start into ``state``. A new state gets the kind's state version, or else the
+        connection's. If only the kind's name is known and neither has a version, the state is
+        marked `FRESH`, and adopts the version of its first node.
+        """
         if version == NODES_VERSION:
             version = state_version_of(self.kinds.get(start.kind, start.kind))
         is_new = not session._document["session_id"]
@@ -340,6 +363,7 @@ class AgentLives:
         return own(context, who, "wait", patience_s(context.config, found), found.version)
 
     def _resume(self, session: Session) -> None:
+        """Offer the agent to the nodes, by a route without a node in the epoch of ``session``."""
         context, name = self._context(), session.agent_id
         kind = read_life(context.recovery, name).kind
         context.directory.set_status(name, kind, RouteStatus.RUNNING, session.epoch)
@@ -352,13 +376,16 @@ class AgentLives:
     def has_epoch(self, found: Recovered, epoch: int) -> bool:
         """See :class:`Lives`."""
         start = start_of(found.agent.document)
+        # An epoch after the start is in this life, so the last deletion need not be read.
         if not found.head.exists or (start is not None and epoch > start.epoch):
             return found.head.exists
         last = self._context().recovery.deletions.last(found.agent_id)
         return last is None or epoch > last.epoch
 
     def is_under_way(self, found: Recovered) -> Staged[bool]:
-        """Whether an agent's start is complete: it has a route, or was claimed since."""
+        """Whether an agent's start is complete: it has a route, or was claimed since. If not, its
+        starter may have died, and the caller repeats the start.
+        """
         if (start := start_of(found.agent.document)) is None or found.head.epoch > start.epoch:
             return start is not None
         route = yield from shared(self._context().directory.routes, item=found.agent_id)
@@ -407,7 +434,9 @@ class AgentLives:
         yield from self._deriving_successor((yield from reading_agent(context.recovery, agent_id)))
 
     def _deriving_successor(self, found: Recovered) -> Staged[None]:
-        """Tombstones may have removed the route and labels of one that has just been started."""
+        """After tombstones were written: if the id has an unfinished successor, write its route and
+        labels again. It may have been started just before the tombstones, which then removed both.
+        """
         context, directory = self._context(), self._context().directory
         agent_id, document = found.agent_id, found.agent.document
         if (start := start_of(document)) is None or outcome_of(document) is not None:
@@ -429,7 +458,13 @@ class AgentLives:
         self.children.report(agent_id, document, error)
 
     def wake_all(self, agent_ids: Sequence[str], *, missing_ok: bool = False) -> list[str]:
-        """:meth:`wake` for several at once. A terminal error of one is raised after the others."""
+        """:meth:`wake` for several at once; returns the ids of the woken agents. A terminal error
+        of one is raised after the others.
+
+        With ``missing_ok``, an agent that does not exist is skipped. Otherwise the answer that an
+        agent is missing or has finished is confirmed after a barrier, since a replaced leader has
+        an older log.
+        """
         woken: list[str] = []
         errors: list[TerminalError] = []
 
@@ -495,7 +530,9 @@ class AgentLives:
         return life.has_start and not life.outcome and life.status == RouteStatus.RUNNING
 
     def is_for_nodes(self, found: Recovered) -> bool:
-        """Whether a node may have the agent, or may be about to claim it."""
+        """Whether a node may have the agent, or may be about to claim it. A caller that needs the
+        agent then has to take it from the nodes, and not only wait for its release.
+        """
         document = found.agent.document
         if start_of(document) is not None:
             return found.head.owned or outcome_of(document) is None
@@ -523,6 +560,9 @@ class AgentLives:
         return self._seize_by(claim, agent_id, reason)
 
     def _seize_by(self, claim: Callable[[], Session], agent_id: str, reason: str) -> Session:
+        """Call ``claim``, and stop the agent under that claim. An agent whose state cannot be
+        verified yields no session. It is stopped by its route, and its node is asked to release it.
+        """
         context, directory = self._context(), self._context().directory
         try:
             session = claim()
@@ -540,9 +580,14 @@ class AgentLives:
         return session
 
     def _stop_owned(self, session: Session, reason: str) -> None:
+        """Write the route that keeps nodes from claiming an agent which ``session`` owns: STOPPED,
+        or DONE if it has an outcome. Writes none for an agent without a kind, or one that is halted
+        already.
+        """
         directory, agent_id = self._context().directory, session.agent_id
         recovery, start = self._context().recovery, start_of(session._document)
         route, is_certain = directory.recent_route(agent_id)
+        # No unread route can outrank one from the epoch just before this session's claim.
         if not (is_certain or (route is not None and route.epoch >= session.epoch - 1)):
             head, life = read_head_and_life(recovery, agent_id)
             if not stands_in(recovery, agent_id, life):
@@ -565,6 +610,10 @@ class AgentLives:
         directory.write(agent_id, {agent_id: done})
 
     def _steal(self, agent_id: str, timeout_s: float, seen: int | None) -> Session:
+        """Take an agent from its owner. Without ``seen``, the version of the first read is used, so
+        that no later attempt claims a successor.
+        """
+
         def claim(found: Recovered, wait_s: float) -> Session:
             nonlocal seen
             seen = found.version if seen is None else seen
@@ -607,11 +656,15 @@ class AgentLives:
 def _derive_all(
     directory: AgentDirectory, records: Sequence[Mapping[str, Route | None]]
 ) -> Sequence[object]:
+    """Write the routes and labels of a batch. `shared` needs a result for each item, which is
+    unused.
+    """
     directory.derive({key: route for each in records for key, route in each.items()})
     return records
 
 
 def _forget_all(directory: AgentDirectory, agent_ids: Sequence[str]) -> Sequence[object]:
+    """Remove the routes of a batch. The result is as in :func:`_derive_all`."""
     directory.forget(*agent_ids)
     return agent_ids
 
@@ -632,8 +685,11 @@ def patience_s(config: Config, found: Recovered) -> float:
 
 
 def _is_resumable(route: Route, start: StartRecord | None, head: Head) -> bool:
-    """For an agent without an outcome. If its route says DONE, an earlier version was restored. One
-    that waits for a node may have overtaken a stop, if the agent was claimed since its start.
+    """Whether a repeated start writes a new route without a node, for an agent without an outcome.
+
+    If its route says DONE, an earlier version was restored. A route that waits for a node may have
+    overtaken a stop, if the agent was claimed since its start. A route with a ``needed_version`` is
+    replaced too, so that nodes with older code no longer ignore it.
     """
     if route.pending and start is not None and head.epoch > start.epoch:
         return True

@@ -1,4 +1,11 @@
-"""``ctx.run``, ``ctx.read`` and ``ctx.model``: the loop that takes a call to its result."""
+"""``ctx.run``, ``ctx.read`` and ``ctx.model``: the loop that takes a call to its result.
+
+A *run* executes the function from its first line, and takes earlier results from their records. A
+*note* is an entry of the turn's journal about a call. Before an effect is made, it gets an *intent*
+in the ledger or, if it is idempotent, a *start* in the journal. A *refusal* is an exception that is
+recorded as a call's result. A *clean-up* is a run after a cancellation, a stop, or a child's last
+attempt. The numbered rules are those of docs/internals/functions.md.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +54,9 @@ log = logging.getLogger("headwater.effects")
 
 
 _FIRST_BACK_OFF_MS = 500
-"""After a clean-up's repetition of a call has raised. It doubles with each attempt."""
+"""After a clean-up's repetition of a call has raised. It is doubled for each earlier attempt, so an
+effect's first pause is twice this.
+"""
 
 
 def _never_barred() -> bool:
@@ -80,7 +89,9 @@ class TurnCalls:
         """The effects of which the clean-up could not learn whether they were made."""
 
     def refusal_in(self, error: BaseException) -> BaseException | None:
-        """The cause that a call has recorded, or that has a user's class from some ``raises``."""
+        """The cause that a call has recorded, or that has a user's class from some ``raises``. An
+        uncaught error with such a cause is the turn's outcome, and not a bug that is retried.
+        """
         declared = tuple(self.declared)
         causes = causes_of(error, is_strict=True)
         return next((e for e in causes if e in self.refusals or isinstance(e, declared)), None)
@@ -101,11 +112,12 @@ class TurnCalls:
         """
         replay, unused = self._replay, self._unused
         if not call.is_undo:
-            replay.records += 1
+            replay.records += 1  # for the limit of a turn
         if unused.is_found_by_order(call.name):
             replay.check_handler(call.name, call.site)
         unused.reach(call.name)
         found = self._journal.finished_call(call.name)
+        # `lost` is the reason that a record has in place of a result.
         if found and found.lost is not None and _may_repeat(call, found.lost):
             await self._withdraw(call, found)
             found = None
@@ -119,6 +131,7 @@ class TurnCalls:
         def missing() -> int:  # a refusal may cancel the tasks that have yet to come to these
             return unused.count_begun_before(ended_at) if is_refusal(found.result) else 0
 
+        # Parallel tasks get their results in the order in which the calls ended, in every run.
         await replay.branches.in_order((ended_at, 0), missing)
         replay.resumptions += 1
         replay.check()
@@ -136,6 +149,7 @@ class TurnCalls:
     # The loop.
 
     async def _obtain(self, call: PlannedCall, is_barred: Callable[[], bool]) -> RecordedEffect:
+        """Carry out one action after another, until the call has a finished record."""
         while (found := self._journal.finished_call(call.name)) is None:
             async with self._in_flight.setdefault(call.name, asyncio.Lock()):
                 action = await self._decide(call, is_barred)
@@ -210,12 +224,14 @@ class TurnCalls:
         return CallRecord.CONFLICTING if is_behind or self._is_altered(call) else CallRecord.STARTED
 
     def _is_given_up(self, call: PlannedCall) -> bool:
+        """Whether a clean-up no longer repeats a call that has begun (rule 1)."""
         if self._replay.mode is Mode.RUNNING or not call.may_be_dropped:
             return False
         most = MOST_IN_SAGA if call.in_saga else MOST_REPETITIONS
         return self._attempts(call) > most or self._stop.drops(call)
 
     def _attempts(self, call: PlannedCall) -> int:
+        """The call's start: 0 if it has none, and otherwise 1 plus its failures in a clean-up."""
         return self._journal.get(ATTEMPTS.of(call.name), 0)
 
     def _skipped(self, call: PlannedCall) -> list[Collection[str]]:
@@ -227,18 +243,24 @@ class TurnCalls:
         return found
 
     def _count_missing(self, call: PlannedCall) -> int:
+        """The number of unused records that parallel tasks may still come to before this call: the
+        ones that must precede it, and effects from before a restore that it may repeat.
+        """
         return sum(map(len, self._skipped(call))) + len(self._doubts.rivals_of(call))
 
     def _is_altered(self, call: PlannedCall) -> bool:
         """Whether an unfinished effect has other inputs now, which a key or a closure hides."""
         noted, mine = self._journal.call_note(call.name), call.note
+        # Two digests of the arguments, an exact and a lenient one. Either may match (rule 3).
         has_other_arguments = noted.arguments != mine.arguments and noted.essence != mine.essence
         knows_captured = bool(noted.captured and mine.captured)
         has_other_captured = knows_captured and noted.captured != mine.captured
         return (has_other_arguments or has_other_captured) and call.kind is not CallKind.READ
 
     def is_overdue(self, call: PlannedCall) -> bool:
-        """Whether a clean-up has used up its repetitions of a saga's call, and still tries."""
+        """Whether a clean-up has used up its repetitions of a saga's call, and still tries. The
+        saga's other undo calls then go ahead without waiting for it.
+        """
         if self._replay.mode is Mode.RUNNING or self._journal.call(call.name):
             return False
         return call.in_saga and MOST_REPETITIONS < self._attempts(call) <= MOST_IN_SAGA
@@ -260,7 +282,9 @@ class TurnCalls:
             raise asyncio.CancelledError
 
     async def await_permit(self, call: PlannedCall) -> None:
-        """For a replayed block. The caller must hold no lock: the permit's holder may need it."""
+        """Take the permit of the enclosing limit's block, if a rerun has entered it without one.
+        The caller must hold no lock: the permit's holder may need it.
+        """
         if lacks_permit():
             with self._replay.branches.awaiting_permit():
                 await self._complete(call, open_blocks()[-1].take_permit())
@@ -268,11 +292,17 @@ class TurnCalls:
     # The actions.
 
     def _note_unsettled(self, call: PlannedCall) -> None:
-        """A dropped call has ended, or its effects are recorded. Only its undo would be missing."""
+        """Add a call to `unsettled` if it had begun and is now cancelled. A call that the stop
+        ``drops`` has ended, or its effects are recorded. Only its undo would be missing, so it is
+        added only in a saga.
+        """
         if self._attempts(call) and (call.in_saga or not self._stop.drops(call)):
             self.unsettled.append(call.name)
 
     def _diverge(self, call: PlannedCall) -> None:
+        """Have the agent paused, because the call has other arguments now or the run has skipped a
+        record (rule 2).
+        """
         if self._is_altered(call) and (self._attempts(call) or self._journal.call(call.name)):
             self._replay.diverge(
                 call.site,
@@ -313,7 +343,9 @@ class TurnCalls:
         journal.put(ATTEMPTS.of(name), 1)
 
     async def _complete(self, call: PlannedCall, work: Coroutine[Any, Any, None]) -> None:
-        """No handler sees an error of this work, so none compensates for an outage."""
+        """Await an action on a call, even if a sibling fails. An error of this work ends the run.
+        No handler of the function sees it, so none compensates for an outage.
+        """
         replay, began_at = self._replay, self._replay.writer.local.now_ms()
 
         async def guarded() -> None:
@@ -322,13 +354,13 @@ class TurnCalls:
             except Unwinding:
                 pass
             except BaseException as error:  # noqa: BLE001 - the step raises it
-                if call.name in self._stop.interrupted:
+                if call.name in self._stop.interrupted:  # the stop ends the run; this is no failure
                     return
                 if isinstance(error, Exception) and not isinstance(error, EffectUnknown):
                     ended_at, key = replay.writer.local.now_ms(), self._journal.key(call.name)
                     self.errors.append([key, began_at, ended_at, error_text(error)])
                 for block in open_blocks():
-                    block.error = error
+                    block.error = error  # it may pause the block's limit
                 replay.note_halt(self._after_error(call, error))
 
         try:
@@ -355,7 +387,8 @@ class TurnCalls:
         if call.is_undo or self.is_overdue(call):
             what = call.name if call.is_undo else f"{call.name}, which its saga may have to undo,"
             failed = UndoFailed(f"{what} raised {error_text(error)} ({call.site.where})")
-            # An error that says when to try again would never raise an alert.
+            # An error that says when to try again is not made the cause. The node would then defer
+            # the step without counting a failure, and never raise an alert.
             failed.__context__ = error
             if retry_after_s(error, now_ms) is None:
                 failed.__cause__ = error
@@ -365,12 +398,17 @@ class TurnCalls:
             log.warning(text, replay.session.agent_id, call.name, Content(error_text(error)))
             attempts = self._attempts(call)
             self._journal.put(ATTEMPTS.of(call.name), attempts + 1)
+            # A stopped turn does not pause after the last repetition. Its rerun gives the call up,
+            # or in a saga begins the other undo calls.
             is_last = self._journal.stopped_at and attempts == MOST_REPETITIONS
             pause_ms = 0 if is_last else _FIRST_BACK_OFF_MS * 2**attempts
             return Suspension(call.site.where, (), now_ms + pause_ms)
         return error
 
     def _count_failure(self, call: PlannedCall) -> None:
+        """Count a read's failure towards its ``attempts``. Without that option, its default limit
+        applies to the step's attempts, unless the kind has its own.
+        """
         if call.attempts:
             self.failures[str(FAILURES.of(call.name))] = [self._failures(call) + 1]
         elif call.max_attempts:
@@ -401,6 +439,7 @@ class TurnCalls:
         raise error
 
     def _pause_for(self, call: PlannedCall, found: RecordedEffect) -> NoReturn:
+        """Have the agent paused, because an undo was refused, or a call has changed its inputs."""
         replay = self._replay
         text = f"{call.site.where}: {found.key} {found.lost}. "
         confirm = suggested("effects confirm", replay.session.agent_id, found.key)
@@ -414,7 +453,9 @@ class TurnCalls:
 
 
 def _may_repeat(call: PlannedCall, lost: str) -> bool:
-    """For a call whose record has this reason in place of a result."""
+    """Whether to withdraw a record that has the reason ``lost`` in place of a result, and make its
+    call again.
+    """
     if lost.startswith(UNDO_REFUSED):
         return True
     return call.idempotent and (lost.startswith(CHANGED) or not call.is_undo)

@@ -45,9 +45,11 @@ _LOOK_S = 0.05
 _FIRST_ASK_S = 0.35
 _AGAIN_S, _LONGEST_AGAIN_S = 0.02, 0.25
 _BUSY_S = 1.0
+"""After this time, a read without a stop asks the leader for the partition's end."""
 # Between an agent's records of two transactions lie their markers, and a record of others.
 NEAR = 4
 _WORTH_A_SEEK = 16
+""":meth:`Scanner.pick` seeks only to skip more offsets than this."""
 # For so long after a topic was made there are brokers that have not heard of it.
 _NEW_TOPIC_S = 15.0
 
@@ -98,7 +100,9 @@ class Scanner:
         self._asked: set[str] = set()
         """The topics whose leaders were looked up."""
         self.fetched_s = -math.inf
-        """When its last scan ended. A fetch in vain may then delay the next by a round trip."""
+        """When its last scan ended. A fetch may still be in flight then, which delays the next
+        scan by a round trip. So a pool of distant readers prefers one that has been idle so long.
+        """
 
     def _on_read(self, topic: str) -> None:
         """Called before each read."""
@@ -107,7 +111,7 @@ class Scanner:
         """Called with the end offsets that leaders report, by partition."""
 
     def _on_short_log(self, topic: str) -> None:
-        """Called if a log ends before the start of a scan."""
+        """Called if a log ends before the start of a scan without ``until``."""
 
     def shorten_timeout(self, timeout_s: float) -> None:
         """Wait no longer than this for an answer, also in the present read. Thread-safe."""
@@ -122,9 +126,11 @@ class Scanner:
     ) -> Generator[list[Message]]:
         """Batches of the records at ``start`` (None: the earliest) and after, in order.
 
-        The first batch is empty: from then on the client fetches, whatever the caller does. Ends
-        after the record before offset ``until`` or, where that is None, at the last stable offset
-        as the leader tells it; with ``until`` it waits for the log to grow that far.
+        The first batch is empty: from then on the client fetches, whatever the caller does. An
+        empty range has no batch at all. Ends after the record before offset ``until``, and waits
+        for the log to grow that far. Where that is None, it ends with the batch that reaches the
+        last stable offset as the leader tells it, and that batch may have later records.
+
         Raises :class:`Unprovable` where records at ``start`` were deleted,
         :class:`LogEndsEarlier` where the leader does not have them yet, and :class:`Unavailable`
         when the broker does not answer in ``Config.read_timeout``, or a record's key is missing.
@@ -252,6 +258,7 @@ class Scanner:
             yield PartitionBatch(partition, wanted, True)
 
     def _on_silence(self, topic: str, where: str, seconds: float) -> None:
+        """After ``seconds`` without a record: look for another leader, or raise at the timeout."""
         self._search.waited(topic, seconds)
         self._check_stranded(where)
         if seconds > self._timeout_s:
@@ -260,6 +267,9 @@ class Scanner:
             )
 
     def _check_stranded(self, where: str) -> None:
+        """Replace the consumer, and raise, if it has lost all brokers although a new client reaches
+        them. librdkafka does not always recover from that.
+        """
         if self._stranded.finds(self._consumer):
             old, self._consumer = self._consumer, self._connect()
             self._search = LeaderSearch(self._consumer, self._trips)
@@ -320,6 +330,7 @@ class Scanner:
         if (found := self.first_after(topic, partition, time_ms)) is not None:
             return found
         first, end = self.range(topic, partition)
+        # If the log begins at offset 0, nothing was deleted, and the broker was right.
         recent_ms = self._recent_time(topic, partition, first, end) if first else None
         if recent_ms is None:
             return None
@@ -379,6 +390,8 @@ class Scanner:
                         _drop_below(left, end)
                         found = [each for each in batch if each.offset() in wanted]
                         fetched = max(fetched, len(batch))
+                        # Seek if the client has no more records at hand, and the next offset is
+                        # further away than the largest batch so far.
                         if left and 0 < len(batch) < BATCH and left[0] - end > fetched:
                             last = found
                             break
@@ -470,14 +483,18 @@ class Scanner:
         for topic in topics:
             check_cancelled()
             if not self._look_for_leaders(topic, 0, self._timeout_s):
-                if self._search.known.leader(topic, 0) is None:
+                if self._search.known.leader(topic, 0) is None:  # no answer, or no leader
                     return
                 self._asked.add(topic)
         if len({self._search.known.leader(topics[0], p) for p in range(partitions)}) > 1:
-            self.told_firsts(topics[0], range(partitions))
+            self.told_firsts(topics[0], range(partitions))  # only to connect to each leader
 
     def _told(self, topic: str, partitions: Collection[int], which: int) -> dict[int, int]:
-        """For a time that no record has, the offset is `OFFSET_END`."""
+        """By partition, the offset for ``which``: `OFFSET_BEGINNING`, `OFFSET_END` or a time in ms.
+        It asks once, and leaves out the partitions without an answer.
+
+        For a time that no record has, the offset is `OFFSET_END`.
+        """
         asked = [TopicPartition(topic, number, which) for number in partitions]
         self._know_leaders(topic)
         try:
@@ -540,6 +557,9 @@ class Scanner:
         attempt: int,
         deadline: float,
     ) -> T | KafkaError:
+        """Make the call once, with a timeout that doubles with each ``attempt``. ``requests`` is
+        the number of requests that it makes. An error is returned, and not raised.
+        """
         known, began_s = self._search.known, time.monotonic()
         leader = known.leader(asked.topic, asked.partition)
         patience_s = known.patience_s(_FIRST_ASK_S, requests, leader)
@@ -609,7 +629,8 @@ class Scanner:
         return batches, ends
 
     def _fetch_again(self, topic: str, partition: int, where: str) -> None:
-        """Raise if the next record is missing. librdkafka keeps that error when the assignment
+        """After an error of `MISSING`: raise if the next record is missing, and otherwise assign
+        the partition anew, once for each read. librdkafka keeps that error when the assignment
         changes, so it may be about an earlier read.
         """
         position, (first, end) = self._positions[partition], self.range(topic, partition)

@@ -2,6 +2,11 @@
 
 A record extends one particular head. So it is admitted at most once, and never after a later record
 of the same sender.
+
+A *life* is an id's versions between two deletions. An agent's *life entry* tells, without its
+state, whether it has finished, is cancelled or is being deleted. The *follower* reads the log's new
+records for the whole connection. A *glance* reads from those records, so it usually needs no
+request, but may lack the newest ones.
 """
 
 from __future__ import annotations
@@ -312,6 +317,7 @@ class InboxWriter(GroupCommit[_Parcel]):
             [(message, None)], limits, life, needs_reader=needs_reader, screens_name=screens_name
         )
         receipt = yield from self._storing(parcel)
+        # Programs see each stored id plus the agent's shift.
         return receipt.only_id() + receipt.shift
 
     def calling(
@@ -452,6 +458,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         return Contest(inbox.rivals, inbox.read_arrived if inbox.sent is None else None)
 
     def _give_up(self, write: _Outgoing, error: HeadwaterError | None) -> Exception:
+        """The error after a timeout. A write of the present batch may have been sent."""
         return self._in_doubt() if write in self._batch else self._timed_out()
 
     def _commit(self, batch: Sequence[_Outgoing]) -> None:
@@ -477,6 +484,7 @@ class InboxWriter(GroupCommit[_Parcel]):
             else:
                 queued.end(outcome._replace(until=until))
         inbox.sent, self._outcomes = None, {}
+        # The record was not admitted, or none could be sent yet.
         if not outcomes:
             raise TryAgain(self._timed_out())
 
@@ -624,7 +632,7 @@ class InboxWriter(GroupCommit[_Parcel]):
                 "unread messages in them; new messages continue above the cursor",
                 self._agent_id, head.version + 1, least,
             )  # fmt: skip
-            self._read_agent()
+            self._read_agent()  # updates the cursor, whose shift is stored below
         change = InboxChange(self._agent_id, inbox.agent, self._cursor, held=self._held)
         change.add(InboxRequest.to_continue(self._cursor.shift, {}), None)
         count = min(least - head.version, _SKIPPED_AT_ONCE)
@@ -759,6 +767,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         return document
 
     def _check_unowned(self) -> None:
+        """Raise if the inbox has an owner, since senders write without a claim."""
         if (head := self._inbox.head).owned:
             raise AgentOwned(
                 f"agent {self._agent_id!r}: process {head.node_id!r} has claimed its inbox "
@@ -830,6 +839,9 @@ class InboxWriter(GroupCommit[_Parcel]):
     def renew(self, version: int) -> None:
         """Append a DELETE, unless a life after the agent's deletion at ``version`` has an inbox
         already. Not thread-safe.
+
+        Even where no inbox exists, the DELETE moves the head, so the record of a sender that has
+        stalled since the earlier life is not admitted.
         """
         deadline_s = time.monotonic() + self._timeout_s
         self._sync()

@@ -1,5 +1,8 @@
 """The inboxes that one connection sends to and receives from.
 
+The *follower* reads the log's new records for the whole connection. An inbox whose records it has
+is read without a request.
+
 Notes:
 - An inbox is a separate state, whose id starts with ``headwater.inbox:``. Listings leave it out,
   but ``verify``, backups and ``repair`` treat it as an agent. Senders remove taken messages each
@@ -266,8 +269,9 @@ class Inboxes:
         """Begin to load the inboxes of agents. :meth:`open` uses them for as long as the caller
         keeps a reference to the result.
 
-        An inbox that is among ``replicas`` is taken from there. The inbox of a ``young`` agent is
-        loaded at once if the follower has its records. The thread loads the others.
+        An inbox that is among ``replicas`` is taken from there. The inbox of a ``young`` agent,
+        which was never claimed, is loaded at once if the follower has its records. The thread loads
+        the others.
         """
         inboxes = {agent_id: FollowedInbox(self, agent_id) for agent_id in agent_ids}
         self._prefetched.update(inboxes)
@@ -391,7 +395,7 @@ class Inboxes:
 
     def renew(self, deleted: Head) -> None:
         """See :class:`InboxStore`."""
-        if is_inbox(deleted.agent_id):
+        if is_inbox(deleted.agent_id):  # an inbox is a state too, but has no inbox of its own
             return
         if deleted.exists and not deleted.owned:  # an undoing may have revived it
             self.take_back(deleted)
@@ -586,7 +590,7 @@ class FollowedInbox:
                 self._inboxes.read_soon(self)  # it may have been repaired
                 raise error
             if self._read_until >= 0:
-                self.arrived()
+                self.arrived()  # updates `copy` and `_read_until`
                 # This connection's writer may have a newer copy, with the messages that it sent.
                 return sent if sent_until > self._read_until else self.copy.messages
         return self._read(max(self.offset, sent_until))
@@ -622,7 +626,7 @@ class FollowedInbox:
 
     def wake_request(self) -> WakeRequest:
         """See :class:`InboxFeed`."""
-        self.arrived()
+        self.arrived()  # updates `copy`
         return wake_of(self.copy.agent.document)
 
     def _read(self, until: int) -> Sequence[StoredMessage]:

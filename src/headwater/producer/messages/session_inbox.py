@@ -1,4 +1,9 @@
-"""A session's access to its agent's messages."""
+"""A session's access to its agent's messages.
+
+A *life* is an id's versions between two deletions, and any one of these versions identifies it. A
+*letter* is a message with its position in a source, if it has one. A *barrier* is an empty record:
+everything that was acknowledged before it was sent precedes it in the log.
+"""
 
 from __future__ import annotations
 
@@ -116,7 +121,8 @@ class InboxStore(Protocol):
         *,
         needs_reader: bool,
     ) -> Staged[int]:
-        """:meth:`sending` for a call. It returns the id as it is stored, without the agent's shift.
+        """:meth:`sending` for a call. It returns the id as it is stored, without the agent's shift,
+        which is the number that is added to the ids that programs see.
 
         The keys of the ``released`` messages count as unused. Raises `KeyReused`. With
         ``needs_reader``, the call is refused as in :meth:`sending_checked`.
@@ -143,8 +149,15 @@ class InboxStore(Protocol):
         unlimited: bool = False,
         life: int | None = None,
     ) -> int:
-        """Store a message, and return its id. With ``unlimited``, it is stored even in a full
-        inbox. Raises `AgentNotFound` if the agent was deleted after its version ``life``.
+        """Store a message, and return its id. Raises `InboxFull` if it does not fit, and `TooLarge`
+        if it never would. With ``unlimited``, the limits of messages and inboxes do not apply.
+
+        If the inbox holds or remembers a message with this ``key``, nothing is stored, and that
+        message's id is returned. Their contents are not compared.
+
+        ``life`` is a version of the agent for which the message is meant. If the id was deleted
+        after that version, this raises `AgentNotFound`, so that a later agent with the same id does
+        not get the message.
         """
 
     def delivering(
@@ -212,7 +225,9 @@ class SessionInbox:
         self.agent_id = agent_id
         self.max_attempts = max_attempts
         self.is_expected = False
-        """Whether the next change probably takes messages, which are not loaded yet."""
+        """Whether the next change probably takes messages, which are not loaded yet. An async
+        change then loads them first, off the event loop.
+        """
         self.is_void = False
         """Whether the agent is deleted. Messages left in its inbox are not for a successor."""
         self._store = store

@@ -7,6 +7,8 @@ and each partition is read once. An agent that is in memory does not wait until 
 Silence counts only while heartbeats are read (:mod:`.owner_watch`), so a connection's first claim
 needs a whole lease to find an owner dead. A timeout of 10 s or more is therefore extended to two
 leases of an owner that has sent no heartbeat during the wait.
+
+A *life* is an id's versions between two deletions. A claim of a deleted id revives it.
 """
 
 from __future__ import annotations
@@ -92,13 +94,16 @@ class Claimant:
 
 
 def _life_mark(head: Head) -> bytes:
-    """The suffix for a nonce that records which version of the agent the claimer has read."""
+    """The suffix for a nonce that records which version of the agent the claimer has read, modulo
+    256.
+    """
     return _LIFE_MARK_PREFIX + bytes([head.version % 256])
 
 
 def may_be_undone(head: Head) -> bool:
     """Whether the last record is a claim that was meant for an earlier version, as the end of its
-    nonce shows. If a DELETE came in between, the claimer deletes the agent again.
+    nonce shows. If a DELETE came in between, the claimer deletes the agent again. So such a head
+    does not prove that the agent exists.
     """
     ends_with_claim = head.hash != head.record  # see `fold.advance`
     current_mark = _life_mark(head)
@@ -403,6 +408,7 @@ class Takeover:
         outlasts_step: bool = True,
     ) -> None:
         self._is_of_act = outlasts_step
+        """Whether the wait continues after the caller's step is abandoned, as for a deletion."""
         self._objection = objection
         self._recovery = recovery
         self._lease = lease

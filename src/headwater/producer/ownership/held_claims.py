@@ -103,6 +103,7 @@ class Claims:
         has_more = len(listed) < len(remaining)
         self._reported_through = listed[-1] if has_more else ""
         return {
+            # Complete within this range of ids: readers drop the other agents in it.
             "agents_complete": True,
             "agents_after": after,
             "agents_through": self._reported_through,
@@ -222,6 +223,7 @@ class Claims:
                 unused.late = False
             elif not unused.late or time.monotonic() > unused.late_until_s:
                 del self._unreleased[agent_id]
+        # Errors are ignored: each agent stays in `_unreleased` until a read shows its release.
         self._lease.send_claims(releases)
 
     def _record(self, recovered: Recovered) -> tuple[int, bytes, bytes]:

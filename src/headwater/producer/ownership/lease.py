@@ -8,7 +8,8 @@ agent while its owner holds a lease.
 
 When a lease expires, a new *generation* begins. Agents that were claimed in an older one must be
 claimed again, at a new epoch, before an acknowledgement alone counts again. That also fences claims
-that were decided during the gap and have not reached the log yet (docs/decisions/ownership.md).
+that were decided while no lease held and have not reached the log yet
+(docs/decisions/ownership.md).
 
 For its owner, a lease also ends when it has run out by the wall clock, since the machine may have
 been paused. A claimer never reads the wall clock (docs/decisions/ownership.md).
@@ -299,6 +300,7 @@ class Heartbeats:
                 left_s = self._due_s(last_s, interval_s) - self.clock.now()
                 self._pause(max(0.005, left_s))
                 waited_s = self.clock.now() - min(self._in_flight_s, default=math.inf)
+                # If the wait is long, this looks for a new leader.
                 self._search.waited(self._topic, waited_s)
             except BaseException:
                 # No error may end this thread: the process would lose its agents.
@@ -307,7 +309,9 @@ class Heartbeats:
                 self._stop.wait(interval_s / 4)
 
     def _due_s(self, last_s: float, interval_s: float) -> float:
-        """When the heartbeat is due that follows the one at ``last_s``."""
+        """When the heartbeat is due that follows the one at ``last_s``. It may be a little early,
+        so that it coincides with the machine's other periodic work.
+        """
         due_s = min(last_s + self._interval_share * interval_s, next_in_phase(last_s, interval_s))
         # While a quota mutes the connection, heartbeats would queue up behind each other.
         muted_s = self.throttling.muted_for_s
@@ -517,7 +521,7 @@ class Lease(Heartbeats):
         return max(0.0, max(self._renewed_after_s, self._age_s()) - interval_s)
 
     def stop(self, *, in_order: bool = True) -> None:
-        """As :meth:`Heartbeats.stop`; also ends claims that are in flight."""
+        """As :meth:`Heartbeats.stop`; also waits up to 0.1 s for claims that are in flight."""
         super().stop(in_order=in_order)
         self._claims.flush(0.1)
 
@@ -545,7 +549,8 @@ class Lease(Heartbeats):
 
     def send_claims(self, claims: Iterable[tuple[int, bytes, bytes]]) -> list[int | HeadwaterError]:
         """Write claims, given as (partition, key, value), all at once. Waits for their delivery
-        reports, and returns the offset or the error of each.
+        reports, and returns the offset or the error of each. The releases of unused claims are sent
+        this way too.
         """
         self._clock_guard.check()
         reports = self._send_all(self.config.topic("events"), claims)

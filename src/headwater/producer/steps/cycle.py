@@ -2,6 +2,10 @@
 
 This module has no threads and no timers. The caller schedules the steps, and the time comes from
 the session's clock.
+
+A *clean-up* is the steps that follow a cancellation or a failure, such as ``on_failure``. An
+outcome is *held back* until the agent's unknown effects are decided. A finished agent is *reopened*
+for a message that asks for a run: its outcome is removed, and it takes steps again.
 """
 
 from __future__ import annotations
@@ -259,7 +263,9 @@ class StepCycle:
         return entries
 
     def undecided_clean_up(self) -> RecordedEffect | None:
-        """The unknown effect that forbids a step after ``on_failure``."""
+        """The unknown effect that forbids a step after ``on_failure``. The caller raises
+        `EffectUnknown` for it in place of the step.
+        """
         if self.is_cleaning or self.only_ends:
             return None
         return self._ledger.get(CLEAN_UP)
@@ -310,6 +316,9 @@ class StepCycle:
     def sleep_note(self, shortest_s: float) -> SleepNote | None:
         """The note that lets the agent sleep after its release; None if a step may be due within
         ``shortest_s``. No I/O.
+
+        The caller writes it to the log. The compactor then wakes the agent at its due time, or
+        after a later record of the agent or its inbox.
         """
         session = self._session
         if session.ended:
@@ -331,7 +340,7 @@ class StepCycle:
         message.
         """
         session = self._session
-        session._inbox.is_expected = False
+        session._inbox.is_expected = False  # `is_ready` has it loaded, so no change needs to
         return session.ended or session._inbox.feed.is_ready()
 
     def begin(self) -> bool:
@@ -389,7 +398,9 @@ class StepCycle:
         return not self._failure and outcome_of(self._session._document) is None
 
     def _is_outdated(self) -> bool:
-        """Whether the state has another version than the code, or lacks its `STRICT` mark."""
+        """Whether the state has another version than the code, or lacks its `STRICT` mark. Code of
+        version 1 has no upgrades, and needs no mark.
+        """
         session = self._session
         if self._upgrade is None:
             return False
@@ -419,7 +430,10 @@ class StepCycle:
         return DONE if outcome_of(self._session._document) else pause
 
     def _needs_only_release(self) -> bool:
-        """Whether the agent has finished, and :meth:`_catch_up` certainly has no work. No I/O."""
+        """Whether the agent has finished, and :meth:`_catch_up` certainly has no work. No I/O.
+
+        :meth:`end_async` then needs no other thread.
+        """
         session = self._session
         document = session._document
         if not outcome_of(document):
@@ -488,7 +502,9 @@ class StepCycle:
         return START in runtime_of(self._session._document) or bool(self._ledger.unanswered())
 
     def _has_leftovers(self) -> bool:
-        """Whether the state has entries that a completed step removes."""
+        """Whether the state has entries that a completed step removes: the wait that it has ended,
+        or the count of steps in a row that have blocked an event loop.
+        """
         if not self._calls_step or self._session.ended:
             return False
         return BLOCKS in runtime_of(self._session._document) or self._has_ended_wait()

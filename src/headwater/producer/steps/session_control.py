@@ -70,7 +70,7 @@ class SessionControl:
         self._session._release_claims()
 
     def rewrite(self) -> None:
-        """Write the whole state again."""
+        """Write the whole state again, as a RESTORE that depends on no earlier record."""
         self._session.flush()
         self._session._put(self._session._read(copy_value))
 
@@ -125,12 +125,13 @@ class SessionControl:
 
     @property
     def uses_inbox(self) -> bool:
-        """Whether the agent has read its inbox in this session."""
+        """Whether the session follows its inbox. If not, :meth:`arrived` would begin to load it."""
         return self._session._inbox.is_used
 
     def follow_stops(self) -> Callable[[], int]:
         """A function that returns the id of the newest unread stop, or 0. It makes no request, and
-        keeps the inbox's subscription beyond the session's end.
+        keeps the inbox's subscription beyond the session's end. A stop is a message that asks to
+        end the present turn.
         """
         feed = self._session._inbox.feed
         document = self.document
@@ -218,7 +219,10 @@ class SessionControl:
 
     @property
     def has_open_call(self) -> bool:
-        """Whether the ledger has a non-idempotent call without an outcome."""
+        """Whether the ledger has a non-idempotent call without an outcome. A function that is a
+        child then has no limit on its attempts: its parent must not get a failure if the call was
+        made.
+        """
         entries, _ = self._session._peek_ledger()
         return not all(effect.finished for effect in entries.effects(with_result=False))
 
