@@ -144,6 +144,7 @@ def decode_past(data: bytes, now_s: float, own: Mapping[int, int] | None = None)
 def parse_token(token: str, now_s: float) -> CausalPast:
     """Decode the past in a token that is received at ``now_s``. Raises :class:`ConfigError`."""
     try:
+        # `CausalPast.token` leaves out the padding, which the decoder requires.
         padded = token + "=" * (-len(token) % 4)
         return decode_past(urlsafe_b64decode(padded), now_s)
     except (UndecodableRecord, binascii.Error, TypeError, ValueError) as error:

@@ -19,6 +19,7 @@ from headwater.state.values.codec import pack, shallow, unpack
 
 MAX_NOTE_BYTES = 64 << 10
 MAX_REASON = 1000
+"""The most characters that writers keep of the reason for a `Forget` or an emergency."""
 _NAMES_PREFIX = "policy:"
 
 

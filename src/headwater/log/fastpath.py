@@ -82,7 +82,10 @@ class MovingHead:
         return self._head.version + self._moved
 
     def refuse_next(self) -> None:
-        """Make :meth:`extend` return None until :meth:`take` has admitted another CHANGE."""
+        """Make :meth:`extend` return None until :meth:`take` has admitted another CHANGE.
+
+        The compactor calls this for inboxes, because each of their records may wake an agent.
+        """
         self._reset(self.head, None)
 
     def extend(self, value: bytes) -> bytes | None:

@@ -42,8 +42,10 @@ class LargePatch(msgspec.Struct, frozen=True, kw_only=True):
     digest: bytes
     """The SHA-256 of the whole patch."""
     summary: bytes = _NO_OPERATIONS
-    """A small patch with the operations that set the status or the step, and with the acts. The
-    compactor reads it instead of the parts, for checkpoint policies and life entries.
+    """A small patch that the compactor reads instead of the parts, for checkpoint policies and life
+    entries. It has the operations that set the status or the step, unless they exceed
+    `_SUMMARY_BYTES`, and an inbox's request for a run. It also has the last *act* for each runtime
+    entry: the part of a change that affects the agent's life entry.
     """
 
 

@@ -65,7 +65,9 @@ def note_race(losers: Losers, head: Head, change: StateChange, admission: Admiss
 
 
 def still_waiting(losers: Losers, head: Head) -> dict[bytes, int]:
-    """The connections that may still be waiting to write at ``head``, each with its losses."""
+    """The connections that may still be waiting to write at ``head``, each with its losses. A new
+    writer queues behind them.
+    """
     return {
         connection: losses
         for connection, (losses, due_sequence) in losers.items()

@@ -80,7 +80,8 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         )
 
     def is_undone_by(self, checkpoint_id: str) -> bool:
-        """Whether a restore made this checkpoint of the deleted agent.
+        """Whether a restore made this checkpoint of the deleted agent. If so, the deletion was
+        undone, and the agent's older checkpoints and its policy apply again.
 
         Only the id is used, because the id remains as a record's key even if the checkpoint is
         deleted.
@@ -99,7 +100,10 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return json.dumps(settings, sort_keys=True).encode()
 
     def covers(self, change: StateChange) -> bool:
-        """Whether an event belongs to the deleted agent, even if it came late and was refused."""
+        """Whether an event belongs to the deleted agent, even if it came late and was refused.
+
+        Histories omit such events after an erasure, and a repair applies none to a successor.
+        """
         if change.kind in OUTSIDE:  # such a record has no epoch or sequence
             return change.created_at <= self.at
         is_older = (change.epoch, change.sequence) <= (self.epoch, self.sequence)

@@ -2,6 +2,10 @@
 
 An act is an admitted change of the runtime entries, a RESTORE, a DELETE, or a `LifeNote`. The
 compactor keeps each `LifeEntry` in the index; the topic ``routes`` is derived from them.
+
+An agent's *belongings* are the ids that are deleted with it, such as its children. An *expiry*
+erases an unused agent, its *root*, with its belongings. It first *seals* their inboxes. A sender
+that finds a seal calls the expiry off, unless it is final.
 """
 
 from __future__ import annotations
@@ -128,7 +132,9 @@ class ExpirySeal(msgspec.Struct, frozen=True, kw_only=True):
         return is_noted and self.allows(head.version)
 
     def is_decided(self, head: Head, life: LifeEntry) -> bool:
-        """Whether a note of this expiry would change nothing, given the root's head and entry."""
+        """Whether this expiry has ended or is final, given the root's head and entry. Until then, a
+        sender has to call it off with a note.
+        """
         # An expiry ends with a later claim, with a new life, or when it is called off.
         ended_epoch = max(head.epoch - 1, life.born_epoch, life.spared_epoch)
         return ended_epoch >= self.epoch or self.is_final(head, life)
@@ -547,6 +553,7 @@ def after_deletion(
         deletion_epoch = life.deletion_epoch
     if Duty.UNDO in life.owed:
         owed.append(Duty.UNDO)
+        # The entry of a deleted id stays for ever, so it must not keep the agent's labels.
         undo = None if life.undo is None else replace(life.undo, labels=None)
     return LifeEntry(
         born_version=version,
@@ -640,7 +647,7 @@ def _with_cursor(life: LifeEntry, cursor: list[Any] | None) -> LifeEntry:
 
 def may_hide_wait(summary: bytes) -> bool:
     """Whether the summary of a large patch removes the entry `NEXT`. Before 0.10.0, a summary
-    looked the same if the patch stored a new wait.
+    looked the same if the patch stored a new wait. So the caller marks the wait as unknown.
     """
     return (SET, [*_PATH, NEXT], None) in acts_in(ops_in(summary))
 
@@ -753,6 +760,7 @@ def _reduced_cursor(cursor: Any) -> list[Any]:
     is set aside.
     """
     last, passed, aside = cursor[0], cursor[1], cursor[3]
+    # `passed` are the unread messages below `last`. If there are any, no id counts as taken.
     taken_up_to = 0 if passed else int(last)
     return [taken_up_to, [], [], [0] if aside else []]
 
@@ -764,3 +772,4 @@ class _ReducedStart(msgspec.Struct):
     labels: dict[str, str]
     parent: str | None = None
     epoch: int = 0
+    """Epochs up to this one belong to deleted agents with the same id."""

@@ -90,7 +90,9 @@ class StepMarks:
         self.is_due = self._took_ms is not None
 
     def headers(self) -> list[tuple[str, bytes]]:
-        """The headers for the session's next record."""
+        """The headers for the session's next record. A running step counts as marked from this call
+        on, but the headers stay due until :meth:`sent`.
+        """
         if not self.is_due:
             return []
         is_running = self._is_running

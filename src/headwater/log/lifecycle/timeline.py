@@ -1,4 +1,9 @@
-"""An agent's timeline: what its records and those of its inbox say that it did."""
+"""An agent's timeline: what its records and those of its inbox say that it did.
+
+An *effect* is a call to the outside that the agent's *ledger* records; its *intent* is the entry
+that is written before the call. The *journal* holds the waits and notes of a function's turn. A
+*life note* is a record outside of the agent's chain that changes, for example, its status.
+"""
 
 from __future__ import annotations
 

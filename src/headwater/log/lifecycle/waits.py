@@ -62,6 +62,7 @@ def shown_topics(topics: Collection[str]) -> list[str]:
     """The topics of a wait, without the ones that a function adds for its questions."""
     named = [topic for topic in topics if not topic.startswith(QUESTION)]
     has_questions = len(named) < len(topics)
+    # A question adds `INTERRUPT` beside its own topic. So a single name is never an added one.
     if not has_questions or len(named) == 1:
         return named
     return [topic for topic in named if topic != INTERRUPT]

@@ -45,16 +45,22 @@ class DeletedContent(NamedTuple):
 
 
 def deletion_entries(inbox: FoldedAgent, version: int, cursor: InboxCursor) -> dict[str, list[int]]:
-    """What the DELETE of an inbox adds to its offsets, if its agent was deleted at ``version``."""
+    """What the DELETE of an inbox adds to its offsets, if its agent was deleted at ``version``.
+
+    That is a `DeletedContent`, if the inbox has this agent's labels or messages that are unread by
+    the agent's ``cursor``. Otherwise it adds nothing, and an earlier entry stays.
+    """
     document = inbox.document
     earlier = DeletedContent.of(inbox)
-    created_version = document["step"]
+    created_version = document["step"]  # the agent's version when the inbox was created
     # A stalled sender can create the inbox again after the agent's deletion. That inbox must not
     # replace the entry for the real one.
     is_from_stalled_sender = earlier is not None and earlier.agent_version > created_version
     if not inbox.head.exists or is_from_stalled_sender:
         return {}
     labelled_version, _ = document["metadata"].get(LABELS_ENTRY, (-1, None))
+    # Undoing a deletion copies its labels into the new inbox. So labels that are older than their
+    # inbox were kept for that earlier deletion, not for this one.
     has_labels = labelled_version >= created_version
     if not has_labels and not _unread_ids(document, cursor):
         return {}
@@ -62,7 +68,10 @@ def deletion_entries(inbox: FoldedAgent, version: int, cursor: InboxCursor) -> d
 
 
 def kept_labels(inbox: Document, version: int) -> dict[str, str] | None:
-    """The labels of the agent that was deleted after it had ``version``; None if it kept none."""
+    """The labels of the agent that was deleted after it had ``version``; None if it kept none.
+
+    Labels of a lower version were kept for an earlier deletion, which was undone or did not happen.
+    """
     labelled_version, labels = inbox["metadata"].get(LABELS_ENTRY, (-1, None))
     return dict(labels) if labelled_version >= version else None
 
@@ -105,7 +114,11 @@ def returning_ops(agent_id: str, inbox: FoldedAgent, returning: Document, versio
 
 
 def has_returned(inbox: FoldedAgent, version: int) -> bool:
-    """Whether an inbox has the messages of the agent that was deleted at ``version``."""
+    """Whether an inbox has the messages of the agent that was deleted at ``version``.
+
+    Messages are restored before their agent. If the undoing stops in between, they must be deleted
+    again before a new agent uses the id.
+    """
     return bool(inbox.document["metadata"].get(RETURNED_ENTRY) == version)
 
 

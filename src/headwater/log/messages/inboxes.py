@@ -11,6 +11,10 @@
 An `InboxRequest` is stored in ``metadata``, because older releases would hand anything in
 ``messages`` to the agent.
 
+A message *asks for a run* if it was sent with a start, or redelivered: it lets a finished agent
+run again. A key is *held* while its agent still needs it to recognise a repeated call, such as one
+that is deferred or was answered recently. A *life* is an id's versions between two deletions.
+
 A deleted inbox has no state. It keeps its `offsets_of` as JSON in the request id of its DELETE.
 """
 
@@ -93,7 +97,9 @@ _REUSED = "reused"
 _SEAL = "seal"
 """An `ExpirySeal`. A sender has to call that expiry off before it writes."""
 _SHIFT = "shift"
-"""The agent's `SHIFT`, which senders add to the ids that they return."""
+"""The agent's `SHIFT`, which senders add to the ids that they return. It keeps these ids above the
+ones in a state that the agent has received from another agent or life.
+"""
 LABELS_ENTRY = "labels"
 """The agent's version and labels just before its deletion."""
 RETURNED_ENTRY = "returned"
@@ -150,7 +156,7 @@ class InboxReceipt(NamedTuple):
     until: int = 0
     """The stored letters are in the log below this offset."""
     shift: int = 0
-    """Programs see each id plus this number."""
+    """Programs see each id plus this number. It is not set if the inbox was ``full``."""
 
     def only_id(self) -> int:
         """The stored id of a single letter. Raises :class:`InboxFull`."""
@@ -231,7 +237,11 @@ def is_inbox(name: str | bytes) -> bool:
 
 
 def messages_of(inbox: Document) -> list[StoredMessage]:
-    """All messages that an inbox holds, including their fields that are stored in ``metadata``."""
+    """All messages that an inbox holds, with ``trace`` and ``redelivered_at`` from ``metadata``.
+
+    Taken messages are included until a sender removes them. ``rerun_id`` stays 0: it matters only
+    for requests for a run, so :func:`run_requests` sets it.
+    """
     messages = list(starmap(StoredMessage, inbox["messages"]))
     if traces := inbox["metadata"].get(_TRACES):
         messages = [message._replace(trace=traces.get(str(message.id), "")) for message in messages]
@@ -249,7 +259,10 @@ def wake_of(inbox: Document) -> WakeRequest:
 
 
 def run_requests(inbox: Document) -> list[StoredMessage]:
-    """The messages that were sent with a start, or redelivered. Some may have been taken."""
+    """The messages that ask for a run. Some may have been taken.
+
+    A request that was made after its message was stored has an id of its own, the ``rerun_id``.
+    """
     runs = inbox["metadata"].get(_RUNS)
     if not runs:
         return []
@@ -300,7 +313,10 @@ def key_entries(keys: Iterable[str], message_id: int, sent_at: int) -> dict[str,
 
 
 def least_inbox_version(runtime: Mapping[str, Any]) -> int:
-    """A lower bound for an inbox's version, derived from the ids in its agent's runtime entries."""
+    """A lower bound for an inbox's version, derived from the ids in its agent's runtime entries.
+
+    An inbox below it has lost records, and would give new messages ids that count as taken.
+    """
     cursor = InboxCursor.of(runtime)
     highest: int = max(cursor.last, runtime.get(REOPENED, 0), *cursor.attempts)
     woken: int = runtime.get(NEXT, {}).get("woken", 0)
@@ -309,7 +325,10 @@ def least_inbox_version(runtime: Mapping[str, Any]) -> int:
 
 
 def predates(inbox: FoldedAgent, version: int) -> bool:
-    """Whether an inbox exists, and was created before this version of its agent."""
+    """Whether an inbox exists, and was created before this version of its agent.
+
+    If that is the version of a deletion, the inbox is the deleted agent's, and must be deleted too.
+    """
     return inbox.head.exists and bool(inbox.document["step"] < version)
 
 
@@ -343,7 +362,10 @@ def kept_by_deletion(
 
 
 def raise_position(inbox: Document, position: SourcePosition) -> None:
-    """Change an inbox's state as if it had received all records of a stream up to ``position``."""
+    """Change an inbox's state as if it had received all records of a stream up to ``position``.
+
+    A rebuild uses this so that the inbox drops the repeats of records that its agent already has.
+    """
     metadata = inbox["metadata"]
     if position.offset > metadata.get(_SOURCES, {}).get(position.stream, -1):
         metadata.setdefault(_SOURCES, {})[position.stream] = position.offset
@@ -353,7 +375,11 @@ def raise_position(inbox: Document, position: SourcePosition) -> None:
 def withdraw_messages(
     inbox: Document, ids: Collection[int], streams: Iterable[str], before: Document
 ) -> None:
-    """Remove messages and their keys, and return their streams to the offsets in ``before``."""
+    """Remove messages and their keys, and return their streams to the offsets in ``before``.
+
+    ``before`` is an earlier state of the inbox. A rebuild uses this so that a source can deliver
+    lost records and the later ones again, in order.
+    """
     inbox["messages"] = [fields for fields in inbox["messages"] if fields[ID_FIELD] not in ids]
     inbox["data"] = {
         digest: entry for digest, entry in inbox["data"].items() if entry[ID_FIELD] not in ids
@@ -373,7 +399,10 @@ def inherit_offsets(inbox: FoldedAgent) -> None:
 
 
 def resent(letters: Sequence[Letter], receipt: InboxReceipt) -> list[Letter]:
-    """The letters to send to an id's next life, after they were stored for a deleted agent."""
+    """The letters to send to an id's next life, after they were stored for a deleted agent.
+
+    The stored ones get ``is_resent``, or the deleted inbox's offsets would drop them as repeats.
+    """
     stored = {index for index, message_id in enumerate(receipt.ids) if message_id}
     again: list[Letter] = []
     for index, (message, position) in enumerate(letters):
@@ -384,7 +413,10 @@ def resent(letters: Sequence[Letter], receipt: InboxReceipt) -> list[Letter]:
 
 
 def may_be_reused(inbox: FoldedAgent) -> bool:
-    """Whether an inbox may belong to a later life of its id than the first."""
+    """Whether an inbox may belong to a later life of its id than the first.
+
+    Only then does a sender have to look up the id's last deletion.
+    """
     return inbox.head.deleted or _REUSED in inbox.document["metadata"]
 
 
@@ -510,7 +542,8 @@ class InboxChange:
         """Add a message, and return its id. If it does not fit, return the error.
 
         If an earlier message has the same key, this adds nothing and returns that message's id,
-        unless the id is ``released``. Raises :class:`KeyReused`.
+        unless the id is ``released``: that of an undone call whose key may begin a new call by now.
+        Raises :class:`KeyReused`.
         """
         if isinstance(message, InboxRequest):
             return self._merge_request(message.topic, unpack(message.payload))
@@ -608,7 +641,11 @@ class InboxChange:
         asks_run: bool,
         released: Collection[int] = (),
     ) -> InboxReceipt:
-        """Add letters in order, until one finds the inbox full."""
+        """Add letters in order, until one finds the inbox full.
+
+        The caller must add at most `MAX_BATCH` letters to one change. With ``asks_run``, each
+        `InboxRequest` among them must be the redelivery of a single message.
+        """
         ids: list[int] = []
         for message, position in letters:
             if position is not None:
@@ -683,7 +720,9 @@ class InboxChange:
         return first_id
 
     def ops(self, agent_version: int = 0, seal: ExpirySeal | None = None) -> list[Op]:
-        """The patch; empty if nothing was added. It replaces or removes an earlier seal."""
+        """The patch; empty if nothing was added and there is no ``seal``. It replaces or removes an
+        earlier seal. ``agent_version`` is stored only if the patch creates the inbox.
+        """
         has_additions = self._added or self._requests or self._positions or self._runs
         if not has_additions and seal is None:
             return []

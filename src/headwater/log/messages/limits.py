@@ -179,7 +179,11 @@ class PermitQueue:
 
     @property
     def is_changed(self) -> bool:
-        """Whether it differs from the stored one by more than the passing of time."""
+        """Whether it has to be written: its entries have changed, or its pause is longer.
+
+        Starts whose period has ended are no reason to write. A stored queue that has become empty
+        is one, so that :meth:`ops` removes it.
+        """
         if self._stored is None:
             return not self.is_empty
         is_paused_longer = self.paused_until > self._stored["paused_until"]

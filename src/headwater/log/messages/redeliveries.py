@@ -39,7 +39,7 @@ class LetterNote(NamedTuple):
     """Identifies the run of the redelivery that wrote the note."""
     at: int = 0
     offset: int = -1
-    """The note's own number."""
+    """The note's own number, which orders the assignments; -1 until it is read from the topic."""
 
     def as_letter(self) -> DeadLetter:
         """The note in its stored form, which is that of a dead letter."""

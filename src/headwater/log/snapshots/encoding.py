@@ -73,6 +73,9 @@ class IndexEntry(msgspec.Struct, frozen=True):
     checkpoint_version: int = 0
     checkpoint_at: int = 0
     prev: bytes | None = None
+    """If the head's last record is a claim, the chain hash that it extends. With it, the head can
+    be verified after its events were deleted.
+    """
     changed_fields: tuple[int, ...] = ()
 
 
@@ -305,7 +308,8 @@ def entry_offsets(value: bytes) -> list[int]:
 def moved_chunks(value: bytes, at: int, move: Callable[[int], int]) -> tuple[bytes, int]:
     """Encode the array of offsets at ``at`` again, with ``move`` applied to each offset.
 
-    Also returns where the original array ends in ``value``.
+    Also returns where the original array ends in ``value``. A restore from a backup gives records
+    new offsets, and uses both results to replace the array without decoding the other fields.
     """
     offsets, end = _longs_at(value, at)
     return _longs([move(offset) for offset in offsets]), end

@@ -16,6 +16,9 @@ from headwater.wire import codec
 POSITION_KEY = b"!partition"
 """The key of the compactor's position in each partition of the index."""
 OWNER_KEY = b"!owner"
+"""The key of the record that a compactor commits before it reads a partition. It reads up to that
+record, because a leader without a quorum can report an old end of the log.
+"""
 FULL = "FULL"
 INCREMENTAL = "INCREMENTAL"
 CHECKSUM_MATCHES = "matches"

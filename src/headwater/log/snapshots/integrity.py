@@ -67,7 +67,8 @@ def check_pointer(snapshot: Snapshot, agent_id: str, pointer: Pointer) -> None:
 def start_agent(full: Snapshot) -> FoldedAgent:
     """The agent at a full snapshot. Verifies the snapshot's checksum.
 
-    The agent's head has only the fields that admission needs.
+    The agent's head is incomplete, but decides correctly which records are admitted; see
+    :func:`_head_at`.
     """
     check_payload(full)
     document = decode(full.payload)  # validated before it was written
@@ -138,7 +139,9 @@ def split_patches(payload: bytes | memoryview) -> list[bytes]:
 
 
 def _head_at(snapshot: Snapshot) -> Head:
-    """The head at the end of a snapshot. Fields that a snapshot does not determine are empty."""
+    """The head at the end of a snapshot. Fields that a snapshot does not determine are empty,
+    except for ``updated_at``, which is the snapshot's own time.
+    """
     return Head(
         agent_id=snapshot.agent_id,
         epoch=snapshot.epoch,
@@ -174,8 +177,11 @@ def fold_chain(chain: Iterable[Snapshot]) -> Iterator[tuple[FoldedAgent, Snapsho
 def fold_to_version(chain: Sequence[Snapshot], version: int) -> tuple[FoldedAgent, Snapshot]:
     """The agent at ``version``, which must be one of the versions of a chain's last snapshot.
 
-    Also returns the last snapshot that was applied completely. See :func:`extend_partly` for the
-    agent's head. Raises one of ``VERIFICATION_ERRORS``.
+    Also returns the last snapshot that was applied completely, because the agent includes all its
+    records before that snapshot's ``events_offset``. Retention stores this offset in the snapshot
+    that it makes for a checkpoint.
+
+    See :func:`extend_partly` for the agent's head. Raises one of ``VERIFICATION_ERRORS``.
     """
     is_inside = version < chain[-1].to_version
     *_, (agent, last) = fold_chain(chain[:-1] if is_inside else chain)

@@ -1,4 +1,9 @@
-"""The life entries of one partition, as its records change them."""
+"""The life entries of one partition, as its records change them.
+
+A *life entry* is the index's summary of an agent since its last deletion: status, labels, sleep and
+*duties*, the work that the compactor's reconciler has yet to complete. An *act* is a record that
+changes an entry, and a *life note* is an act outside of the agent's chain.
+"""
 
 from __future__ import annotations
 

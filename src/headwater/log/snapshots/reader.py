@@ -61,6 +61,7 @@ class SnapshotReader:
         snapshot = self._cached(offset)
         if snapshot is None:
             value = self._values.pop(offset, None) or self._fetch_and_count((offset,)).get(offset)
+            # A rebuild marks lost versions with a pointer of size 0 that leads to no record.
             if not value and pointer.size == 0:
                 raise InvalidState("a rebuild found the changes of this version missing", MISSING)
             if value is None:
