@@ -3,6 +3,9 @@
 Two writes of a field are concurrent if neither writer had read the other's. To find that out, the
 state has a version vector for each field, in ``metadata`` under :data:`VERSIONS`: a tuple of its
 time, its counters, and by writer the values of all concurrent writes except the last.
+
+A *writer* is one `SharedState` object. Its counter is the version of the state that its write made.
+A vector keeps only the writers whose values the field still has.
 """
 
 from __future__ import annotations
@@ -57,23 +60,28 @@ class FieldVersion:
 
     @classmethod
     def of(cls, entry: Any) -> FieldVersion:
-        """From the state's entry, or None if it has none."""
+        """The version in a field's entry under `VERSIONS`; an empty one if ``entry`` is None."""
         if entry is None:
             return cls()
         at, counters, others = entry
         return cls(vector=VersionVector(counters, at), others=others)
 
     def entry(self) -> tuple[Any, ...]:
-        """The state's entry."""
+        """The field's entry under `VERSIONS`."""
         return self.vector.at, dict(self.vector.counters), dict(self.others)
 
     def values(self, last: Any) -> dict[str, Any]:
         """By writer, all values of the field, whose last one is ``last``."""
+        # Only the writer of the last value has a counter and no entry in `others`. A field
+        # without a version has no writer at all, and gives an empty result.
         writers = [each for each in self.vector.counters if each not in self.others]
         return {**self.others, **dict.fromkeys(writers[:1], last)}
 
     def after_last(self, seen: VersionVector | None) -> VersionVector:
-        """What a reader has seen once it gets the last value, if it had ``seen`` before."""
+        """What a reader has seen once it gets the last value, if it had ``seen`` before.
+
+        The other values do not become seen, so with MULTI_VALUE the reader's next write keeps them.
+        """
         if not self.others:
             return self.vector
         before = {} if seen is None else seen.counters
@@ -84,7 +92,10 @@ class FieldVersion:
         return VersionVector(counters, self.vector.at)
 
     def unseen(self, values: Mapping[str, Any], seen: VersionVector, writer: str) -> dict[str, Any]:
-        """Those of the field's values that ``writer`` has not read."""
+        """The ``values`` of other writers that ``writer`` has not read, given what it has ``seen``.
+
+        Its own value is never among them, because its new write replaces that.
+        """
         return {
             each: value
             for each, value in values.items()
@@ -108,14 +119,20 @@ class FieldWrite:
     """None: versions are switched off."""
 
     def apply(self, state: StateView, version: int) -> bool:
-        """Write to a draft that makes this version; whether other writes were concurrent."""
+        """Write the field to a draft, which will become the state's version ``version``.
+
+        Returns whether other writes were concurrent. A custom function is not called if either
+        side is a deletion, and this write then wins.
+        """
         data, name, value, now = state.data, self.name, self.value, wall_ms()
         if self.resolution is None:
+            # A version that another writer has left would describe an older value.
             state.metadata.get(VERSIONS, {}).pop(name, None)
             _put(data, name, value)
             return False
         known = FieldVersion.of(versions_of(state).get(name))
         mine = increment(self.seen, self.writer, now, least=version)
+        # The field has a write that `mine` does not include.
         concurrent = compare(known.vector, mine) not in (VersionOrder.BEFORE, VersionOrder.EQUAL)
         if not known.vector.counters and value is not DELETED:
             concurrent = bool(self.seen.counters)  # it was deleted since this writer has read it
@@ -162,7 +179,10 @@ def record_version(
     counter: int,
 ) -> None:
     """Store the version of a field that ``writer`` has set or deleted, and the ``others`` of its
-    ``known`` values that stay.
+    ``known`` values that stay. Call it after the write, because it reads from the draft which of
+    the two has happened.
+
+    After a deletion, the newest of the ``others`` becomes the field's value.
     """
     # Of the other writers only those remain whose values do.
     counters = {each: known.vector.counters[each] for each in others}
@@ -178,7 +198,7 @@ def record_version(
 
 
 def versions_of(state: StateView) -> MapView:
-    """The stored `FieldVersion` of each field, by its name."""
+    """The stored `FieldVersion` of each field, by its name. It adds the map if that is missing."""
     versions: MapView = state.metadata.setdefault(VERSIONS, {})
     return versions
 

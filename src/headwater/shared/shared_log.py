@@ -23,7 +23,7 @@ from headwater.producer.sessions.unclaimed import UnclaimedSession
 from headwater.state.drafts.draft import StateView
 
 SESSION = "shared"
-"""The session id of all writers, so that writes do not change it."""
+"""The session id of all writers, so that writes do not change it. It is the state's status too."""
 
 _IN_DOUBT = (
     "this write may be in the shared state, or not, because the brokers did not answer in time; "
@@ -81,6 +81,10 @@ class SharedLog(GroupCommit[_Apply]):
                 caller._awaited = None
 
     def _check_not_awaiting(self, caller: SharedLog) -> None:
+        """Refuse a write that would deadlock: this log is ``caller``, or waits for it.
+
+        A write's function runs on its log's only worker, which waits for each write that it makes.
+        """
         log: SharedLog | None = self
         while log is not None:
             if log is caller:
@@ -94,6 +98,12 @@ class SharedLog(GroupCommit[_Apply]):
         return None if (session := self._session) is None else session._contest()
 
     def _give_up(self, write: _Write, error: HeadwaterError | None) -> Exception | None:
+        """The error for a write whose time is up. ``error`` is that of the attempt that has just
+        failed; between attempts it is None, and the write keeps waiting.
+
+        Only a write in `_sent` may be in the log. Any other one gets :class:`Unavailable` in place
+        of a conflict, or of the doubt about other writes.
+        """
         if error is not None and write in self._sent:
             return _in_doubt(error)
         if isinstance(error, Conflict | InDoubt):
@@ -101,6 +111,11 @@ class SharedLog(GroupCommit[_Apply]):
         return error
 
     def _commit(self, batch: Sequence[_Write]) -> None:
+        """Make one attempt. Writes that it does not end stay in the queue for the next one.
+
+        If an earlier change is in doubt, the attempt only settles that, so that no write is made
+        twice. :class:`WrongClock` is not retried, and ends the whole batch.
+        """
         _working.log = self
         try:
             if self._session is not None and self._session._is_in_doubt:
@@ -123,11 +138,14 @@ class SharedLog(GroupCommit[_Apply]):
         try:
             self._send(batch)
         except _Refused as refused:
-            if refused.index:  # it saw the writes before it, which may never count like this
+            # The function saw the earlier writes of the batch, which are not in the log yet. So its
+            # error counts only if it came first. Otherwise it runs again in the next attempt.
+            if refused.index:
                 self._publish(batch[: refused.index])
             else:
                 batch[0].end(error=refused.error)
         except TerminalError as error:
+            # The session could not be opened, or the change may count: the whole batch fails.
             if self._session is None or self._session._is_in_doubt:
                 raise
             if len(batch) == 1:
@@ -139,10 +157,14 @@ class SharedLog(GroupCommit[_Apply]):
             self._acknowledge()
 
     def _send(self, batch: Sequence[_Write]) -> None:
+        """Apply the writes to one draft and commit it. Their results wait in `_sent`."""
         if (session := self._session) is None:
             session = self._session = self._open()
+            # Without a session, this attempt could not queue behind the writers of other
+            # processes. The error is retried, and the next attempt does.
             if session._contest().rivals.wait_s():
                 raise Unavailable("other processes wait to write this shared state; try again")
+        # A conflict is only retried, so its error needs no copy of the newer state.
         session._shows_newer, self._sent = False, {}
         session._catch_up()
         with session.change(level=EVENTUAL) as state:

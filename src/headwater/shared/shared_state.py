@@ -44,6 +44,7 @@ from headwater.state.drafts.views import MapView
 from headwater.state.values.conversion import Types
 
 _RECENT = 16
+"""A connection keeps this many of its newest logs open, even if no `SharedState` uses them."""
 
 T = TypeVar("T")
 
@@ -83,6 +84,8 @@ class SharedState:
         self._resolution = resolution if versions else None
         self._lock = SafeLock()
         self._seen: dict[str, VersionVector] = {}
+        """By field, the writes that this object has read or made. Its next write of that field is
+        concurrent with all others."""
 
     def read(self) -> dict[str, Any]:
         """The fields, as of the end of the log; a plain copy. Empty if nothing was written yet.
@@ -99,6 +102,9 @@ class SharedState:
         return self._read(shows_all=True)
 
     def _read(self, *, shows_all: bool) -> dict[str, list[Any]]:
+        """All values of each field, oldest first. ``shows_all`` says whether the program gets them
+        all, or only the last; only what it gets counts as seen.
+        """
         try:
             state = self._recover().state
         except AgentNotFound:
@@ -124,6 +130,7 @@ class SharedState:
         return self._write(dict.fromkeys(names, DELETED))
 
     def _write(self, fields: Mapping[str, Any]) -> tuple[str, ...]:
+        # `write(..., transaction=tx)` arrives as a field. An async transaction wraps a plain one.
         given = fields.get("transaction")
         if isinstance(getattr(given, "transaction", given), Transaction):
             raise UnsupportedValue(
@@ -150,7 +157,9 @@ class SharedState:
         return concurrent
 
     def _copy(self, name: str, value: Any) -> Any:
-        """Raises :class:`TooLarge` before it copies anything large."""
+        """A plain copy of a field's value. `store` is called only for its errors, which name the
+        field. It raises :class:`TooLarge` before it copies anything large.
+        """
         Types.any().limited(self._max_bytes).store(value, ("data", str(name)))
         return plain(value)
 
@@ -175,11 +184,16 @@ class SharedState:
         seen = self._seen
 
         def apply(state: StateView, version: int) -> tuple[int, dict[str, bool], T]:
+            """Returns the version and the changed fields, for `_take`, and the result."""
             recorder = state._recorder
-            if recorder.is_lent(recorder.document["data"]):  # a transaction's own dict
+            # Earlier in a transaction, the program may have assigned its own dict. Writing that
+            # back makes `state.data` a view again, which `ObservedFields` needs.
+            if recorder.is_lent(recorder.document["data"]):
                 recorder.write_back()
             before, given = len(recorder.ops), ObservedFields(state.data)
             result = call_plain(function, given)
+            # A value that the function has built may be meant as the new fields, which would be
+            # lost. `check_result` refuses that.
             is_new = not is_from_state(result, state.data)
             if transaction is None:  # otherwise, later edits of the same block count too
                 recorder.write_back()
@@ -203,7 +217,10 @@ class SharedState:
         return result
 
     def _take(self, written: Mapping[str, bool], version: int) -> None:
-        """This object has seen its own writes: fields, and whether they were set or deleted."""
+        """Count this object's own write as seen, so that its next one is not concurrent with it.
+
+        ``written`` is True for each field that was set, and False for each that was deleted.
+        """
         own = VersionVector({self._writer: version})
         with self._lock:
             for name, is_set in written.items():
@@ -214,9 +231,12 @@ class SharedState:
 
 
 def _changed_fields(state: StateView, before: int) -> list[str]:
-    """The fields that the operations of a draft have changed since there were ``before``."""
+    """The fields that a draft has changed after its first ``before`` operations, and those with
+    edits in place that it has not recorded yet.
+    """
     recorder = state._recorder
     paths: list[Any] = [
+        # The second part of an operation is its path. None is a step that is not in the patch.
         *(op[1] for op in filter(None, recorder.ops[before:])),
         *recorder.edited_places(),
     ]

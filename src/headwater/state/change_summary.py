@@ -18,8 +18,8 @@ class Changes:
 
     Places are named down to two levels, such as ``status``, ``data.plan`` or ``messages[3]``. Each
     is listed once, as changed or as removed, according to its last operation. Messages that were
-    added to ``messages`` are in ``new_messages``, and that field is among the changed ones too.
-    ``change_count`` is the number of operations.
+    added to ``messages`` without replacing any are in ``new_messages``, and that field is among the
+    changed ones too. ``change_count`` is the number of operations.
     """
 
     changed_fields: tuple[str, ...] = ()

@@ -2,6 +2,9 @@
 
 A conversation belongs to an agent if the agent writes it under its own id. The adapter then
 attaches it. Any other conversation may be shared, and belongs to no agent.
+
+LangGraph's conversation is a *thread*, whose older history is in further states, its *pages*. The
+OpenAI Agents SDK's is a *session*, and Pydantic AI's is a *record*.
 """
 
 from __future__ import annotations
@@ -63,7 +66,11 @@ def self_name(agent_id: str, document: Document) -> tuple[str, str] | None:
 
 
 def renamed(prefix: str, document: Document, name: str) -> Document:
-    """A copy of a conversation under another name. It has no host, and is no `FORK_COPY`."""
+    """A copy of a conversation under another name. It is no `FORK_COPY`.
+
+    A thread's copy also forgets the hosted agent that runs the original, and the pages that the
+    original is writing or erasing.
+    """
     copy: Document = copy_value(document)
     data = copy["data"]
     data.pop(FORK_COPY, None)
@@ -77,7 +84,10 @@ def renamed(prefix: str, document: Document, name: str) -> Document:
 
 
 def attach_copies(document: Document, attached: Mapping[str, bool]) -> None:
-    """Attach copied conversations or pages to a document that is about to be written whole."""
+    """Attach copied conversations or pages to a document that is about to be written whole.
+
+    ``attached`` has the ``keep`` of each by its id, as for ``state.attach``.
+    """
     if attached:
         entries = document["tool_contexts"].setdefault(RUNTIME, {})
         entries.setdefault(ATTACHED, {}).update(attached)
@@ -91,7 +101,7 @@ def session_effects(session_id: str) -> str:
 
 def may_be_ahead(session: Document, fork: Document, source_id: str) -> bool:
     """Whether ``session`` may have a write from after the point that the fork's durable run has
-    reached in the session ``source_id``. The fork would store that write again.
+    reached in the session ``source_id``. The fork would store that write again, so it is refused.
     """
     fork_calls = _session_calls(fork, source_id)
     fork_tokens = [call.result for call in fork_calls if TOKEN_EFFECT in call.name]
@@ -163,7 +173,7 @@ def replace_pages(thread: Document, new_ids: Mapping[str, str]) -> None:
 
 def while_pages_are_copied(thread: Document) -> Document:
     """The thread to store while its pages are being copied. It is empty, and lists those pages as
-    loose, so that a deletion reaches them.
+    loose, so that a deletion reaches them. ``thread`` must have the ids of the copies already.
     """
     emptied = {
         "blocks": [],

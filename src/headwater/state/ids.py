@@ -1,4 +1,7 @@
-"""Ids of agents, sessions and requests."""
+"""Ids of agents, sessions and requests.
+
+A *source* is an application's topic whose records start agents and send them messages.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +96,7 @@ def _refuse_prefixes(agent_id: str, prefixes: tuple[str, ...]) -> str:
 
 
 def is_built_in(name: str) -> bool:
-    """Whether a kind, or the id of an agent, is Headwater's own. Users' listings leave it out."""
+    """Whether a kind, or the id of an agent, is that of schedules, which listings leave out."""
     return name.partition(":")[0] == SCHEDULE_KIND
 
 

@@ -68,7 +68,10 @@ def wrong_type(name: str, value: Any) -> str | None:
 
 
 def field_value(name: str, value: Any) -> Any:
-    """``value`` as the builtin that a field holds. Raises `UnsupportedValue` for a wrong type."""
+    """``value`` as the builtin that a field holds. Raises `UnsupportedValue` for a wrong type.
+
+    A view is checked by its content, and returned unchanged.
+    """
     types = FIELD_TYPES[name]
     if types is None:
         return value
@@ -150,7 +153,10 @@ class AgentState:
 
 
 def document_of(state: AgentState, types: Types) -> Document:
-    """The document of an application's state. An overridden ``to_document`` is given no types."""
+    """The document of an application's state.
+
+    An overridden ``to_document`` is given no types, because it need not have that parameter.
+    """
     if type(state).to_document is AgentState.to_document:
         return state.to_document(types)
     return state.to_document()

@@ -235,6 +235,7 @@ def _remove(document: Document, path: Path, op: Op, undo: Undo) -> None:
     if type(container) is dict:
         if key not in container:
             raise PatchError(f"{format_path(path)} does not exist, so it cannot be removed")
+        # Undoing this puts the key back at the end. A state's hash ignores the order of keys.
         undo.append((UNSET, container, key, container[key]))
     else:
         undo.append((UNSPLICE, container, key, 0, [container[key]], len(container)))

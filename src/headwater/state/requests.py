@@ -141,6 +141,7 @@ class _JsonWriter:
         if value_type is list or value_type is tuple:
             return [self.write(item) for item in value]
         if value_type is int:
+            # Python may refuse to write such a number in decimal.
             return hex(value) if is_huge_number(value) else value
         if value_type is float:
             return int(value) if value.is_integer() else value  # 1.0 is the same request as 1

@@ -80,7 +80,10 @@ def from_tagged(value: Any) -> Any:
 
 
 def is_tag(value: dict[str, Any]) -> bool:
-    """Whether an object has the shape of a tagged value."""
+    """Whether a JSON object, which must not be empty, has the shape of a tagged value.
+
+    The command line uses this to tell tagged JSON from plain JSON whose keys start with ``$``.
+    """
     tag, *others = value
     is_shaped = not isinstance(value[tag], dict) and _DETAIL_KEYS.issuperset(others)
     return tag in _READERS and is_shaped

@@ -72,5 +72,6 @@ def _share_dict(replaced: View, container: Any, value: dict[Any, Any]) -> bool:
 
 SHARING: dict[type, Callable[[View, Any, Any], bool]] = {list: _share_list, dict: _share_dict}
 """The assignment for each type. Its arguments are a view of the old value, the container that holds
-the old value, and the new value.
+the old value, and the new value. If it returns False, nothing has changed, and the caller must
+store the whole value.
 """

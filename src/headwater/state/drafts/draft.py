@@ -120,6 +120,7 @@ class Recorder:
         self.runtime: dict[str, Any] | None = document["tool_contexts"].get(RUNTIME)
         """Headwater's own entries, even after the program has replaced ``tool_contexts``."""
         self.source: MessageSource | None = None
+        """Where ``state.inbox`` gets its messages. The session sets it."""
         self.taken: dict[int, int] | None = None
         """For each message that was taken from the inbox, by id, its earlier attempts."""
         self.closed = False
@@ -139,6 +140,7 @@ class Recorder:
         self.popped: dict[int, View] = {}
         """The views whose containers this change has popped, by the ids of the views."""
         self.watch: EditWatch | None = None
+        """Gets the values whose edits can no longer be stored. With None, they go unnoticed."""
         self._last_grown: tuple[Place, int] | None = None
         """The place and new length of the short text that was extended last. It survives `reset`,
         because a stream extends its text over many drafts."""
@@ -183,7 +185,10 @@ class Recorder:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing has been changed. Raises like `store` if an edited value is invalid."""
+        """Whether nothing has been changed.
+
+        It calls `write_back` first, so it raises like `store` if an edited value is invalid.
+        """
         if self._loans is not None:
             self.write_back()
         if not self.undo:
@@ -256,7 +261,10 @@ class Recorder:
             self._note_added(stored, place)
 
     def _note_added(self, stored: Any, place: Place) -> None:
-        """Note the program's new objects, if this process has read any with unknown fields."""
+        """Note the program's new objects for the check in `patch` that no unknown field is dropped.
+
+        That check is needed only if this process has read an object with such a field.
+        """
         if OUTDATED_CLASSES and not self.is_internal and not is_reserved(place):
             self.objects.note_added(stored)
 
@@ -270,6 +278,9 @@ class Recorder:
     def _end_loans(self, loans: list[Loan], exported: list[tuple[View, Any]]) -> None:
         """Stop sharing values with the program, and pass them to the watch, which refuses later
         edits. The loans are cleared last, so after an exception the next call repeats the work.
+
+        ``exported`` has the views that were stored outside of this draft, each with the content
+        that it shows from now on.
         """
         for view, stored in exported:  # another draft may read it until its own end
             view._detach(stored)
@@ -369,6 +380,7 @@ class Recorder:
 
     def lend(self, loan: Loan) -> None:
         """Share a value that was just inserted, if the program can edit it."""
+        # Headwater's own entries are read from the document directly, which would miss an edit.
         is_own = self.is_internal or is_reserved(loan.place)
         if not is_own and is_editable(loan.value, loan.stored):
             self.loans.add(loan)
@@ -379,6 +391,7 @@ class Recorder:
 
         def release(part: Any, value: Any) -> None:
             if (loan := loans.of(part)) is not None:
+                # It is the program's again, so `_end_loans` does not pass it to the watch.
                 loan.was_read, loan.was_popped = False, True
             elif (view := self.views.pop(id(part), None)) is not None:
                 forward_to(view, value)
@@ -410,14 +423,17 @@ class Recorder:
         return Recorder(self.document, ENDED, types=self.types)
 
     def note_export(self, view: View) -> None:
-        """Note that a view's content is being stored, if that happens outside of this draft."""
+        """Note that a view's content is being stored, if that happens outside of this draft.
+
+        Another draft may hold the view as a lent value, so `_end_loans` keeps it readable.
+        """
         if self.refusal is None and not self.loans.is_storing:
             self.loans.exported[id(view)] = view
 
     def value(self, stored: Any) -> Any:
         """The value of a part of the document, which the caller must not change."""
         stored = self.whole(stored)
-        if self._loans is not None and type(stored) is not set:
+        if self._loans is not None and type(stored) is not set:  # a set holds no lent values
             return self._loans.value(stored)
         return self.types.load(stored) if has_tags(stored) else stored
 
@@ -749,6 +765,8 @@ def plain(value: Any) -> Any:
         return value._plain_copy()
     types = Types.any()
     if type(value) in (dict, list, tuple):
+        # `unwrap_deep` would write out repeated parts without a limit, and its error for a cycle
+        # is an internal one.
         types.check_size(value)
     stored, _ = types.store(unwrap_deep(value))
     return types.load(stored)

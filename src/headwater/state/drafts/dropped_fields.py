@@ -45,7 +45,8 @@ class DraftObjects:
         """Raise :class:`ChangeRejected` if the draft may drop an unknown field."""
         if not self._added:
             return
-        # Headwater's own entries are exempt. A gap has no path, so it always counts.
+        # Headwater's own entries are exempt. None is a step that can be undone, but is not in the
+        # patch. It has no path, so it always counts.
         entries = {
             id(entry): entry  # several operations may share one
             for entry, op in zip(undo, ops, strict=True)
@@ -68,7 +69,11 @@ def check_replacement(old: Any, new: Any, origins: Origins, types: Types) -> Non
 def _check(
     before: Iterable[ObjectForm], after: Iterable[ObjectForm], origins: Origins, types: Types
 ) -> None:
-    """Apply the rule to a change that removes the objects ``before``, and stores ``after``."""
+    """Apply the rule to a change that removes the objects ``before``, and stores ``after``.
+
+    Only outdated classes count: those of which this process has read an object with an unknown
+    field. ``origins`` leads from an edited object to the form in which it was read.
+    """
     # `form[1]` is the class name. It is inlined for speed, since this may visit a whole state.
     old = [(pack(form), form) for form in before if types.class_for(form[1]) in OUTDATED_CLASSES]
     removed = Counter(packed for packed, _ in old)

@@ -51,7 +51,8 @@ class Loan:
     was_loaded: bool = False
     """Whether the value was made from the copy, and not inserted."""
     was_read: bool = False
-    """Whether the state has returned the value to the program."""
+    """Whether the state has returned the value to the program. If so, the session refuses any edit
+    of it after the change."""
     was_popped: bool = False
     """Whether the program has taken the value out of the state again."""
 

@@ -21,6 +21,7 @@ class _Popped(View):
     __slots__ = ()
 
     def _read(self) -> Any:
+        # The recorder forgets its popped views when the change ends.
         if self._recorder.popped.get(id(self)) is not self:
             raise ChangeRejected(ENDED)
         return self._target
@@ -34,6 +35,7 @@ class _Popped(View):
         return stored
 
     def _detach(self, stored: Any) -> None:
+        # ``stored`` is not needed: the target is the program's value, which outlives the change.
         self._recorder = self._recorder.for_detached_view()
         self._recorder.popped[id(self)] = self
 

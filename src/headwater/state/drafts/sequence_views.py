@@ -223,7 +223,11 @@ class MessagesView(ListView):
 
 
 class SetView(View):
-    """A set inside the document. The session refuses an edit of an object that is in it."""
+    """A set inside the document.
+
+    An edit of an object in it is not written back. So each object that the program adds or reads is
+    passed to `_watch_copy`, and the session refuses such an edit.
+    """
 
     __slots__ = ()
 
@@ -437,7 +441,10 @@ def lend_items(view: View, path: Place, start: int, items: list[Any], copies: li
 
 
 def _bounded_list(values: Iterable[Any], types: Types, path: Place) -> list[Any]:
-    """The values as a list, which must not be changed. An endless iterator raises `TooLarge`."""
+    """The values as a list, which must not be changed.
+
+    An endless iterator raises `TooLarge`, provided that ``types`` has a size limit.
+    """
     if type(values) is list:
         return values
     remaining = iter(values)

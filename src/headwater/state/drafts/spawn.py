@@ -1,4 +1,8 @@
-"""``state.spawn``: a new child in the outbox, or the check that a spawn repeats an earlier one."""
+"""``state.spawn``: a new child in the outbox, or the check that a spawn repeats an earlier one.
+
+The *outbox* is the part of the parent's state that lists the children which may not have been
+started yet. So a child starts only if the change that spawns it counts.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +101,11 @@ def spawn(
 def add_child(
     draft: RuntimeDraft, child: str, start: StartRecord, task: Any, version: int | None
 ) -> None:
-    """Put a child into the outbox. For one that was spawned before, this is a retry."""
+    """Put a child into the outbox. For one that was spawned before, this is a retry.
+
+    ``version`` is the state version with which the child begins; None if its class has no
+    migrations.
+    """
     if is_cleaning(draft.document):
         outcome = "failed" if is_failing(draft.document) else "cancelled"
         raise ChangeRejected(f"a {outcome} agent spawns no children; use hw.start() instead")

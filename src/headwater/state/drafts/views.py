@@ -5,6 +5,10 @@ document directly, and returns further views for nested containers. A value that
 inserted is returned as itself; see `headwater.state.drafts.loans`. Views convert between the stored
 forms in the document and the application's values; see `headwater.state.values.conversion`.
 
+An assignment such as ``state.messages = state.messages[-20:]`` makes a container that reuses items
+of the one that it replaces. It is the *successor* of that container, and the views of those items
+follow them into it.
+
 Every edit adds its undo entry before it changes the document. So a rollback is correct wherever an
 exception interrupts the edit.
 """
@@ -158,7 +162,10 @@ class View(Proxy):
         return self._read()
 
     def _writable_path(self) -> Place:
-        """The container's current path, for an edit. Raises `ChangeRejected` if none is allowed."""
+        """The container's current path, for an edit. Raises `ChangeRejected` if none is allowed.
+
+        Methods that may end without an edit call it for that error alone.
+        """
         recorder = self._recorder
         if recorder.refusal is not None:
             raise ChangeRejected(recorder.refusal)
@@ -176,6 +183,7 @@ class View(Proxy):
         A container that this change has removed can still be edited, because the program may have
         inserted it elsewhere. Its path is then `REMOVED`.
         """
+        # A replaced container counts as removed. `_locate` would give its successor's path.
         has_successor = self._recorder.successor(self._target) is not self._target
         if not has_successor:
             place = self._locate()
@@ -233,6 +241,7 @@ class View(Proxy):
             return stored
         successor = recorder.successor(self._target)
         was_replaced = successor is not self._target
+        # A popped item leaves the document, but this one would stay there, in the successor.
         if was_replaced and any(item is stored for _, item in pairs_of(successor)):
             raise ChangeRejected(
                 f"{format_path(shown_path(self._path))} was replaced by a container that holds "
@@ -507,7 +516,10 @@ def _read_only_copy(value: Any, watch: Callable[[Any], Any]) -> Any:
 
 
 def is_editable(value: Any, stored: Any) -> bool:
-    """Whether the program can edit a value that it has inserted, which is stored as ``stored``."""
+    """Whether the program can edit a value that it has inserted, which is stored as ``stored``.
+
+    Only such a value is lent, so that the end of the change looks for its edits.
+    """
     if isinstance(value, View):
         return value._recorder.refusal is None
     if isinstance(value, _NOT_EDITABLE):
@@ -516,6 +528,7 @@ def is_editable(value: Any, stored: Any) -> bool:
 
 
 _NOT_EDITABLE = (Proxy, _ReadOnlyDict, _ReadOnlyList, Enum, str, time, timedelta)
+"""Types that allow no edits, although their stored forms may be containers or tagged tuples."""
 
 
 def value_of(value: Any) -> Any:
@@ -548,7 +561,10 @@ def unwrap_deep(value: Any, level: int = 0) -> Any:
 
 
 def is_frozen(stored: Any) -> bool:
-    """Whether a stored value is immutable at every depth, and has no tag to convert."""
+    """Whether a stored value is immutable at every depth, and has no tag to convert.
+
+    The program gets such a value as it is, without a view or a copy.
+    """
     if type(stored) is frozenset:
         return not has_tags(stored)
     if type(stored) is tuple:

@@ -101,7 +101,8 @@ class Types:
             raise ConfigError("types must be a list of classes, as in types=[Plan]")
         self._set_limit(max_bytes, "a value")
         self.members: dict[Any, tuple[Enum, ...]] = {}
-        """The members of the named str and int enums, by the builtin value that they equal."""
+        """The members of the named str and int enums, by the builtin value that they equal. Views
+        need it for look-ups, because a member and its value have different stored forms."""
         self._classes: dict[str, type] = {}
         """By their stored names. A renamed class also has an entry under each former name."""
         self._accepts_any = False
@@ -134,6 +135,7 @@ class Types:
         self._safe_size = min(max_bytes, MOST_BYTES) // 4
         """The number of characters that certainly fit: one has at most 4 bytes in UTF-8."""
         self._container_cost = self._safe_size // _UNMEASURED_CONTAINERS
+        """What `room_after` deducts for each container, so that it gives up on very many."""
 
     def including(self, annotation: Any, *, subclasses: bool = False) -> Types:
         """A copy that also names the classes in ``annotation``.
@@ -182,7 +184,10 @@ class Types:
                 self.members[builtin] = (*self.members.get(builtin, ()), member)
 
     def accepts(self, cls: type) -> bool:
-        """Whether objects of this class are stored with their class."""
+        """Whether objects of this class are stored with their class.
+
+        `Types.any` also names the class here, so that it can load the object again.
+        """
         if self._accepts_any:
             self._add(cls)
         name = name_of(cls)
@@ -398,6 +403,9 @@ class Types:
         except Exception as error:  # noqa: BLE001 - defaults and hooks are the application's code
             problem = f"the stored {name} does not fit its class ({error}); migrate the state"
             return replace(stored, problem=problem)
+        # A class is outdated once any of its objects was read with an unknown field. Its other
+        # objects are then noted too. Otherwise, one that is edited and stored again would count as
+        # new, and `drafts/dropped_fields.py` could refuse the change.
         if cls in OUTDATED_CLASSES or not fields.keys() <= objects.declared_fields(cls):
             _note_unknown_fields(
                 value, (tags.OBJECT, name, flat, unset, as_json), family.fields(value)
@@ -408,6 +416,9 @@ class Types:
 def _note_unknown_fields(value: Any, stored: ObjectForm, attributes: Collection[str]) -> None:
     """Remember the stored fields that an object's class does not declare, so that storing the
     object again keeps them. ``attributes`` names the fields that the object itself holds.
+
+    It also marks the class as outdated, except for a model that allows extra fields: there, an
+    undeclared field is no sign of another version of the class.
     """
     cls: type = type(value)
     _, _, flat, _, as_json = stored
@@ -451,6 +462,7 @@ def _check_annotation(annotation: Any) -> None:
 
 
 def _is_alias(annotation: Any) -> bool:
+    """Whether it is an object of `typing` that is no class, such as an alias or a NewType."""
     return type(annotation).__module__ in ("typing", "typing_extensions")
 
 
@@ -597,6 +609,7 @@ class _ValueWriter:
 
     def _datetime(self, value: datetime, level: int) -> datetime:
         self._size_bytes += 26  # the length of its ISO text
+        # Copying decodes it, which restores the `ZoneInfo` if this machine has the zone.
         if type(value.tzinfo) is RecordedZone:
             self.needs_copy = True
         return in_known_zone(value)
@@ -610,6 +623,7 @@ class _ValueWriter:
         return tags.TIMEDELTA, value.days, value.seconds, value.microseconds
 
     def _unchanged(self, value: Any, level: int) -> Any:
+        # 10 is the length of a date's text, and less than the 16 bytes of a UUID.
         self._size_bytes += len(str(value)) if type(value) is Decimal else 10
         return value
 

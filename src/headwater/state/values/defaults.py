@@ -25,14 +25,20 @@ def is_default(cls: type, name: str, value: Any) -> bool:
 
 
 def is_generated(cls: type, name: str, value: Any) -> bool:
-    """Whether a field's ``default_factory`` may have generated this value, as an id or a time."""
+    """Whether a field's ``default_factory`` may have generated this value, as an id or a time.
+
+    Such a value differs when a function runs again, so the checks of that rerun ignore it.
+    """
     if name in _generated_fields(cls) and isinstance(value, _GENERATED_TYPES):
         return True
     return is_stamp(cls, name, value)
 
 
 def is_stamp(cls: type, name: str, value: Any) -> bool:
-    """Whether the field is the id of a new LangChain message, or the time of a Pydantic AI one."""
+    """Whether the field is the id of a new LangChain message, or the time of a Pydantic AI one.
+
+    It differs when a function runs again, so `essence_of` leaves it out of a call's arguments.
+    """
     if cls.__module__.startswith("langchain_core.messages."):
         return name == "id" and isinstance(value, str) and value.startswith("lc_")
     is_time = cls.__module__ == "pydantic_ai.messages" and isinstance(value, date)

@@ -103,6 +103,7 @@ def family_of(cls: type) -> ClassFamily | None:
     # Pydantic is optional, and an application that has models has imported it already.
     pydantic = sys.modules.get("pydantic")
     is_model = pydantic is not None and issubclass(cls, pydantic.BaseModel)
+    # Models of Pydantic 1 lack this method, and are not supported.
     return MODELS if is_model and hasattr(cls, "model_construct") else None
 
 
@@ -167,6 +168,7 @@ def _model_annotations(cls: Any) -> list[Any]:
     if not getattr(cls, "__pydantic_fields_complete__", False):  # it has forward references
         cls.model_rebuild(raise_errors=False)
     annotations = [field.annotation for field in cls.model_fields.values()]
+    # The origin of `Box[int]` is `Box`. It is None for a model without type arguments.
     return [cls.__pydantic_generic_metadata__["origin"], *annotations]
 
 
@@ -312,7 +314,7 @@ def _declared_values(cls: Any, stored: StoredObject) -> Fields:
             takes_data = getattr(field, "default_factory_takes_validated_data", False)
             data = {"validated_data": values} if takes_data else {}
             values[name] = field.get_default(call_default_factory=True, **data)
-        elif name not in stored.unset:
+        elif name not in stored.unset:  # a required field that the original lacked stays missing
             values[name] = _placeholder(cls, name)
     return values
 

@@ -18,7 +18,9 @@ from headwater.state.values.tags import OBJECT
 ObjectForm = tuple[Any, ...]
 """The stored form of an object; see `headwater.state.values.tags`."""
 Origins = dict[bytes, bytes]
-"""For each object that was read and then stored again, maps its new packed form to its old one."""
+"""For each object that was read and then stored again, maps its new packed form to its old one.
+That tells an edited object from a new one.
+"""
 
 OUTDATED_CLASSES: set[type] = set()
 """The classes for which this process has read an object with an unknown field."""
@@ -64,7 +66,10 @@ def note_read(value: object, origin: ObjectForm, hidden: Collection[str]) -> Non
 
 
 def is_noted(value: object) -> bool:
-    """Whether this module has a reference to an object."""
+    """Whether this module has a reference to an object.
+
+    A caller that counts references, to learn if the program still holds the object, deducts it.
+    """
     return id(value) in _read.by_id
 
 
