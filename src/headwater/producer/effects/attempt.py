@@ -3,6 +3,8 @@
 A non-idempotent call is *open* from its intent until an attempt that has used its result commits a
 change, or ends without an exception. An open call that a later attempt has not asked for is
 *unused*. While any call is unused, that attempt must not make a new one.
+
+The *notes* are the ledger's `AttemptNote` entries: for each key, its open call and its failures.
 """
 
 from __future__ import annotations
@@ -200,7 +202,10 @@ class StepAttempt:
         return sorted(unused, key=lambda effect: (effect.token, effect.key))
 
     def may_be_reached(self, unused: Iterable[RecordedEffect]) -> bool:
-        """Whether another thread or task could still ask for all of these calls."""
+        """Whether another thread or task could still ask for all of these calls.
+
+        If so, a new call waits for that, instead of stopping the step as diverged at once.
+        """
         if self.in_branch:
             return True
         notes = (self._notes.get(effect.key) for effect in unused)
@@ -331,7 +336,8 @@ def has_program_changes(
     """Whether a draft has a change of the program, from which a later attempt may begin.
 
     Taking a message is one. Changes of the ledger, of a function's journal, of attachments, of
-    messages' failed attempts, and at the path ``provisional`` are not.
+    messages' failed attempts, and at the path ``provisional``, which has streamed text, are not.
+    A change of the program closes the calls used so far; see `StepAttempt.follow`.
     """
     if takes_messages:
         return True
@@ -339,7 +345,7 @@ def has_program_changes(
     own_maps = ("tool_contexts", LEDGER), ("tool_contexts", JOURNAL), provisional
     own_entries = (*runtime, CURSOR), (*runtime, ATTACHED)
     for op in ops:
-        if op is None:
+        if op is None:  # the placeholder of an edit that is not in the patch
             continue
         path = tuple(op[1])
         if path[:2] not in own_maps and path[:3] not in own_entries and path != runtime:

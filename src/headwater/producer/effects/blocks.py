@@ -1,4 +1,10 @@
-"""The block of one effect: its intent, its call, and its outcome or recorded result."""
+"""The block of one effect: its intent, its call, and its outcome or recorded result.
+
+The *intent* is the ledger's entry that precedes a non-idempotent call. An intent without an outcome
+is an *unknown* effect, which has to be *decided*: confirmed or withdrawn. *Notes* are further
+entries about an effect, such as the digest of its inputs. A *round* is the steps between two
+changes that lower ``state.step``.
+"""
 
 from __future__ import annotations
 
@@ -207,7 +213,10 @@ class EffectBlock:
         return self._take_outcome(entries)
 
     def _find_failure(self, entries: LedgerEntries) -> bool:
-        """Look for a failure of the interrupted attempt that this block must replay."""
+        """Look for a failure of the interrupted attempt that this block must replay.
+
+        Returns whether there is one. The block then has that call's token, and writes no intent.
+        """
         failure = self._failures.peek(self._key)
         if failure is None:
             return False
@@ -217,6 +226,8 @@ class EffectBlock:
             is_still_unknown = not recorded.finished and recorded.token == failure.call.token
             if is_still_unknown:
                 return False
+            # A later try of the key has succeeded. Its result wins, unless the failure has led to a
+            # call of another key, which the repetition has to reach again.
             has_keyed_result = self._explicit and recorded.finished
             if has_keyed_result and failure.reliance < Reliance.ACTED_ELSEWHERE:
                 return False
@@ -234,6 +245,7 @@ class EffectBlock:
 
     def _pauses_for_siblings(self) -> Iterator[float]:
         """Yield durations to sleep, while parallel callers may yet ask for unused results."""
+        # A function's turn that is being stopped or cancelled may delay the effect, or raise here.
         yield from stop_points.get().pauses_before_effect(self._session)
         unused_count = 0
         deadline_s = 0.0
@@ -343,6 +355,8 @@ class EffectBlock:
         if previous is not None and previous.finished:  # in another round
             entries.expire(previous)
         elif previous is not None and not self._idempotent:
+            # The error is the program's outcome of that call. A diverged effect stays open, since
+            # closing it would erase the list of unused calls that its decision needs.
             if not previous.unused:
                 self._attempt.use(self._key)
             raise unknown_effects(agent_id, [previous])
@@ -409,7 +423,7 @@ class EffectBlock:
             round_, _step = self._position
             self._note = StepCall(round_, self._idempotent)
         elif self._explicit:
-            self._note = StepCall(0, self._idempotent)
+            self._note = StepCall(0, self._idempotent)  # an effect with a key has no round
         else:
             self._note = None  # the inputs of a generated key are not compared
         self._mutex.token = epoch, version
@@ -561,6 +575,8 @@ class EffectBlock:
     @contextmanager
     def on_thread(self) -> Iterator[None]:
         """Surrounds a call that continues if its step is abandoned."""
+        # While the call is listed as running, a hosted class waits for its outcome before it cleans
+        # up or ends; see `awaits_call`.
         running = self._writer.local.running
         try:
             running.add(self._outcome_id)
@@ -802,6 +818,7 @@ class AsyncEffect(EffectBlock):
             await self._prepare()
         if not self._must_call(bound):
             return cast("T", self._recorded_result())
+        # This raises before the call if its outcome could not be written, as inside a change.
         await self._writer.write_async()
         await self._session._ensure_ownership_async()
         # A thread outlasts a cancelled task, so it notes the outcome itself. An idempotent call

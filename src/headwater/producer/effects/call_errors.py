@@ -72,7 +72,11 @@ def dump_error(error: Exception, *, is_brief: bool = False) -> str | None:
 
 
 def is_alike(first: BaseException | None, second: BaseException) -> bool:
-    """Whether two exceptions have the same class and HTTP status."""
+    """Whether two exceptions have the same class and HTTP status.
+
+    An idempotent fallback that fails like the idempotent call before it does not count as acting on
+    that failure, so a step that keeps failing makes both calls again.
+    """
     return type(first) is type(second) and _status_of(first) == _status_of(second)
 
 

@@ -84,7 +84,10 @@ class CallInputs:
         return tuple(sorted(name for name in names if after.get(name) != before.get(name)))
 
     def digest(self, without: Collection[str]) -> bytes:
-        """One digest of the inputs as they were before the call, ``without`` the named ones."""
+        """One digest of the inputs as they were before the call, ``without`` the named ones.
+
+        If the call reads the state, that is digested as it is now, even after the call.
+        """
         digests = {
             name: digest for name, digest in self._digests_before.items() if name not in without
         }
@@ -105,7 +108,7 @@ def _identities(inputs: list[NamedInput]) -> list[tuple[str, int]]:
 
 
 def digest_of(*values: Any) -> str:
-    """A short digest of the data in some values, for the name of a function's call."""
+    """A short digest of the data in some values, as in the name of a function's call."""
     return sha256(b"\0".join(map(_digest, values))).hexdigest()[:8]
 
 
@@ -188,7 +191,7 @@ def _digest(value: Any, depth: int = 0) -> bytes:
     if value is None or (type(value) in (int, bool) and abs(value) < 1 << 63):
         return sha256(canonical(value)).digest()
     if _is_agent(value):
-        return b""
+        return b""  # `CallInputs.digest` decides whether its state counts
     types = Types.any().limited(_LARGEST_BYTES)
     with suppress(*_NOT_DATA):
         return sha256(canonical(types.store(value)[0])).digest()

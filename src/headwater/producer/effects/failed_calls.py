@@ -5,7 +5,7 @@ such as a refund after a refusal. It is forgotten when it ends the step, or when
 
 No call *relies* on a failed idempotent call if that only leads to a retry, to a fallback that fails
 in the same way, or to an idempotent call without a key that returns. A step that keeps failing
-makes such a call again.
+makes such a call again. A failure is *settled* once a call of another key relies on it.
 
 Notes:
 - A step should store a refusal in the state before it returns a ``Wait``. After an undo, it should
@@ -73,7 +73,7 @@ class CallFailure:
     is_recorded: bool = False
     """Whether the failure belongs in the attempt note of its key."""
     is_passed: bool = False
-    """Whether a later call has returned."""
+    """Whether a later call has returned. Always True for a failure that was loaded from a note."""
     is_followed: bool = False
     """Whether the program has changed the state since, so that a repetition may begin after it."""
 
@@ -88,6 +88,7 @@ class CallFailure:
         else:
             current = Reliance.NONE
         highest = max(current, self.stored_reliance or Reliance.NONE)
+        # A repetition may begin after that change, so a result of the key must take precedence.
         return min(Reliance.ACTED, highest) if self.is_followed else highest
 
     @property
@@ -174,7 +175,11 @@ class FailedCalls:
                 log.warning(text, self._agent_id, Content(key))
 
     def may_be_first_to_rely(self, key: str) -> bool:
-        """Whether an idempotent call of this key may be the first to rely on a failure."""
+        """Whether an idempotent call of this key may be the first to rely on a failure.
+
+        If so, its block waits until the change before the call is acknowledged. That change records
+        the failure, which a crash must not lose once the call has acted on it.
+        """
         with self._lock:
             # Only the retry of an idempotent call never relies on its failure.
             return any(
@@ -260,7 +265,8 @@ class FailedCalls:
         """End the attempt, with or without an error, and forget what no repetition should get.
 
         The failures of keys that the attempt did not ask for stay, since its session may only have
-        read the state.
+        read the state. A replayed failure on which no call relies is forgotten after an error,
+        unless ``keeps_replayed``: the attempt has not reached all calls of the interrupted one.
         """
         causes = set() if error is None else {id(cause) for cause in causes_of(error)}
 

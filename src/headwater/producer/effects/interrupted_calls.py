@@ -6,7 +6,11 @@ from headwater.producer.effects.ledger_writer import LedgerWriter, OutcomeId
 
 
 def late_outcomes(writer: LedgerWriter) -> list[OutcomeId]:
-    """The unrecorded outcomes of calls that ended on the thread of an interrupted step."""
+    """The unrecorded outcomes of calls that ended on the thread of an interrupted step.
+
+    They include intents of which this process knows that their call never began. The node records
+    them all first, so that no one has to decide these effects.
+    """
     ids = (writer.id_of(effect) for effect in writer.entries().unanswered())
     return [id_ for id_ in ids if writer.local.get(id_) is not None]
 

@@ -296,7 +296,10 @@ class EffectLedger:
         return effect
 
     def _returned_in_step(self) -> list[str]:
-        """The keys that were made from the current step, and whose results the program has had."""
+        """The keys that were made from the current step, and whose results the program has had.
+
+        The node passes them to :meth:`_end_step`. This also warns of calls that were left unused.
+        """
         memory = self._writer.memory
         if memory.is_replayed:  # a function's turn outlasts its steps
             return []

@@ -245,7 +245,10 @@ class SessionEffects:
         self.writes = 0
         """How many of the session's changes were the ledger's, and not the program's."""
         self.restores = 0
-        """How often :meth:`restart` was called."""
+        """How often :meth:`restart` was called.
+
+        With the step, it identifies the attempt within which repeated calls are numbered.
+        """
 
         # Running calls.
         self._lock = SafeLock()
@@ -277,7 +280,7 @@ class SessionEffects:
         self.keeps_effects: bool | None = None
         """Whether a step keeps its effects beyond ``effects_keep``; None outside of a node."""
         self.cleans_up = False
-        """Whether new effects belong to ``on_failure``."""
+        """Whether new effects belong to a class's ``on_failure``, or to a function's clean-up."""
         self.is_replayed = False
         """Whether the agent is a function."""
         self.progress_s = 0.0
@@ -310,6 +313,7 @@ class SessionEffects:
         """Whether a call that is not idempotent runs, or has raised since ``since_s``.
 
         After such an exception, the step has yet to decide the effect, or to act on its decision.
+        While this is true, the node puts off automatic restarts and moves of the agent.
         """
         with self._lock:
             if any(mutex.is_calling for mutex in self._mutexes.values()):
@@ -371,7 +375,10 @@ class LedgerWriter:
         return self.memory.attempt
 
     def lacks_notes(self) -> bool:
-        """Whether the ledger lacks anything that the next attempt at this step needs to know."""
+        """Whether the ledger lacks anything that the next attempt at this step needs to know.
+
+        If so, the end of the step or the release makes a further change to write it.
+        """
         attempt = self.memory.attempt
         return attempt.awaits_change and not attempt.is_written(self.entries())
 
@@ -386,7 +393,10 @@ class LedgerWriter:
         return self.session.epoch, self.session.version + 1
 
     def is_local(self, effect: RecordedEffect) -> bool:
-        """Whether this process is making the call, or knows its outcome."""
+        """Whether this process is making the call, or knows its outcome.
+
+        Such an effect is not unknown, even if the ledger has only its intent.
+        """
         running = self.memory.is_running(effect.key, effect.token)
         return running or self.local.get(self.id_of(effect)) is not None
 
@@ -396,7 +406,11 @@ class LedgerWriter:
 
     @property
     def is_roomy(self) -> bool:
-        """Whether the state has room for the largest result, even before old effects expire."""
+        """Whether the state has room for the largest result, even before old effects expire.
+
+        It requires twice that size. If so, an idempotent call without a key can leave the expiry to
+        the change that records its outcome.
+        """
         return self.session.size_bytes + 2 * MAX_RESULT_BYTES < self._config.max_state_bytes
 
     def write(
@@ -409,7 +423,7 @@ class LedgerWriter:
         """Make one change, with the outcomes that are not sent yet, and with ``edit``.
 
         ``expires`` says whether the change also removes old effects. By default, it does if there
-        is an edit.
+        is an edit. A ``level`` of None is the configured one.
         """
         change = self.session._internal_change(level=level)
         try:
@@ -440,7 +454,10 @@ class LedgerWriter:
     def draft(
         self, state: StateView, edit: LedgerEdit | None = None, *, expires: bool | None = None
     ) -> list[OutcomeId]:
-        """Put the edits of :meth:`write` into an open draft. Returns the outcomes that it added."""
+        """Put the edits of :meth:`write` into an open draft. Returns the outcomes that it added.
+
+        Pass them to :meth:`note_sent`, so that they are forgotten once the log has them.
+        """
         entries = LedgerEntries(state.tool_contexts)
         if self.memory.indexed_epoch != self.session.epoch:
             self._index(entries)
@@ -473,9 +490,11 @@ class LedgerWriter:
             self.schedule_expiry(entries, effect)
         for id_ in self.local.of_agent(self.session.agent_id):
             outcome = self.local.get(id_)
+            # An outcome of a higher epoch belongs to a later session of this process.
             if outcome is None or outcome.effect.epoch > epoch:
                 continue
             # Without an intent, nothing shows whether another owner has deleted the agent since.
+            # Only the epoch right before this session's first leaves no room for such an owner.
             is_outdated = outcome.idempotent and outcome.effect.epoch < memory.first_epoch - 1
             if outcome.is_missing_from(entries) and not is_outdated:
                 memory.unsent.add(id_)

@@ -49,7 +49,11 @@ class TurnBlock(EffectBlock):
         self._with_outcome = after
 
     def end_if_abandoned(self, result: Any) -> None:
-        """If the session was abandoned, leave the result to this process's next session."""
+        """If the session was abandoned, leave the result to this process's next session.
+
+        This runs on the call's thread, which outlasts the abandoned step. An idempotent call is
+        repeated instead.
+        """
         if self._session._invalidated is not None and not self._idempotent:
             self._end_call(result)
 
@@ -57,6 +61,7 @@ class TurnBlock(EffectBlock):
         return name
 
     def _level(self) -> Level:
+        # The edit has journal entries that must be acknowledged before even an idempotent call.
         return super()._level() if self._before_call is None else EVENTUAL
 
     def _decide(self, entries: LedgerEntries, state: StateView) -> None:
@@ -78,7 +83,7 @@ class TurnBlock(EffectBlock):
         return not self.finished
 
     def _recorded_result(self) -> None:
-        pass
+        pass  # the turn reads the result from the ledger itself
 
     def _note_failure(self, error: Exception) -> None:
         pass

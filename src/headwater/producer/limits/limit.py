@@ -144,7 +144,10 @@ class Limit:
         return limit
 
     def _direct(self) -> Self:
-        """A copy that takes its permit at once, also in a function."""
+        """A copy that takes its permit at once, also in a function.
+
+        A `BlockOfTurn` enters this copy when its turn needs the permit.
+        """
         limit = self._copy()
         limit._is_direct = True
         return limit
@@ -184,6 +187,7 @@ class Limit:
             return
         try:
             now_ms = block.store.now_ms()
+            # A response that the ledger replays is an old one, and pauses nothing.
             pause_s = None if error is None else retry_after_s(error, now_ms, replayed=False)
             if pause_s:
                 pause_ms = math.ceil(1000 * min(pause_s, LONGEST_RETRY_AFTER_S))

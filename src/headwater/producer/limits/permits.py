@@ -3,6 +3,9 @@
 The thread writes any difference by compare-and-set, until none is left. So a release, a withdrawal
 and a record in doubt need no handling of their own. One more thread watches the leases of other
 holders.
+
+A *holder* is a process in one *generation* of its lease: a period during which that lease has held
+without a break. A ticket is *listed* once the log may have its entry.
 """
 
 from __future__ import annotations
@@ -456,7 +459,7 @@ class LimitWriter:
         if not state.agent.document["session_id"]:  # only a valid state gets a full snapshot
             ops += [(SET, (name,), "limit") for name in ("session_id", "status")]
         state.append("CHANGE", encode_patch(ops))
-        state.outcome()
+        state.outcome()  # if the record was refused, the next plan has its operations again
         state.sent = None
         return 0.0
 
@@ -468,7 +471,7 @@ class LimitWriter:
         lease = self._permits.context.lease
         state = self._state
         me = PermitHolder(lease.incarnation, lease.start(), lease.node_id, lease.lease_ms)
-        state.glance()
+        state.glance()  # loads the state from events in memory if it can, which saves a recovery
         state.read_arrived(block=True)
         active_keys = self._update_version()
         data = state.agent.document["data"]
@@ -544,6 +547,9 @@ class LimitWriter:
     def _evict_expired(self, queue: PermitQueue, me: PermitHolder) -> set[PermitHolder]:
         """Evict the entries of expired holders. Returns all other processes that the queue had
         before, including the expired ones.
+
+        `HolderWatch` checks their leases. It forgets a holder that is not returned, so an expired
+        one has to stay until the log has its eviction.
         """
         holders = {entry.holder for entry in queue.entries.values()}
         others = {holder for holder in holders if holder.incarnation != me.incarnation}

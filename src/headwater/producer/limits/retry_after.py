@@ -63,7 +63,7 @@ def retry_after_s(
     does.
 
     Without ``replayed``, responses from the ledger of effects are ignored. ``repeats`` is how many
-    such errors came before this one in a row.
+    such errors came before this one in a row; it lengthens a header's wait of less than a second.
     """
     waits_s: list[float] = []
     for cause in causes_of(error):

@@ -1,4 +1,9 @@
-"""A process's requests for permits, and how a limit's queue is made to agree with them."""
+"""A process's requests for permits, and how a limit's queue is made to agree with them.
+
+A *ticket* is a request in this process's memory, and an *entry* is that request in the log's queue.
+A *start* is the beginning of a block, which counts against a rate. A *generation* is a period
+during which the process's lease has held without a break.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +56,7 @@ class Ticket:
     is_patient: bool = False
     """Whether the ticket keeps waiting while the limit cannot be written."""
     shares: Shares = ()
+    """Further limits on this ticket, such as those of a kind's ``max_running_per_label``."""
     due_ms: int | None = None
     """For a kind's ``max_running``: the time that orders the ticket, instead of its arrival."""
     entry_id: str = ""
@@ -93,11 +99,11 @@ class PermitStore(ABC):
         self, address: QueueAddress, notify: Callable[[], object]
     ) -> Mapping[str, QueueEntry] | None:
         """The entries of a queue without a key; None until they are read. For some seconds,
-        ``notify`` is called when they change.
+        ``notify`` is called when they change. A node follows the queue of a kind's ``max_running``.
         """
 
     def usage(self) -> list[LimitReport]:
-        """The named limits that were used last."""
+        """The named limits that were used last, with this process's holders and waiters."""
         return []
 
     def begin(self, ticket: Ticket) -> None:
@@ -130,7 +136,10 @@ def is_granted(queue: PermitQueue, me: PermitHolder, ticket: Ticket) -> bool:
 
 
 def is_settled(queue: PermitQueue, ticket: Ticket) -> bool:
-    """Whether a ticket has ended, and the queue has both its removal and its pause."""
+    """Whether a ticket has ended, and the queue has both its removal and its pause.
+
+    Nothing is left to write for it then, so the process can forget it.
+    """
     is_gone = ticket.is_ended and ticket.entry_id not in queue.entries
     return is_gone and ticket.pause_until <= max(queue.paused_until, queue.now_ms)
 
@@ -172,7 +181,9 @@ def reconcile(queue: PermitQueue, me: PermitHolder, tickets: Sequence[Ticket]) -
 
 
 def _reconcile_entry(queue: PermitQueue, me: PermitHolder, ticket: Ticket) -> float:
-    """Make one entry agree with its ticket. Returns when its start has to be written."""
+    """Make one entry agree with its ticket. Returns the time in ms at which to write its start, or
+    to check whether it has started; infinity if no start is pending.
+    """
     # Each is read once, since the caller's thread may change the ticket.
     is_ended, started_at = ticket.is_ended, ticket.started_at
     allowance = ticket.allowance

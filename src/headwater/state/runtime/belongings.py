@@ -10,6 +10,10 @@ A restore keeps these entries, and a fork gets only copies of its origin's conve
 attaches nothing, so its threads and pages are found by the layout of
 `headwater.ext.graph_threads.store`. Services cannot import that module, so this one repeats
 the layout.
+
+A *thread* is the state that holds a LangGraph thread, and its *pages* are further states with parts
+of it. Its *layout* is the fields of its ``data`` that name them. A *format* is a version of the
+stored data.
 """
 
 from __future__ import annotations
@@ -88,8 +92,8 @@ def belongings_of(agent_id: str, document: Document, *, kept: bool = False) -> I
 def has_relatives(agent_id: str, document: Document) -> bool:
     """Whether deleting the agent can take several writes.
 
-    Only its life entry shows that such a deletion has begun. So senders must read that entry for an
-    agent with relatives, and need not for any other.
+    Only its life entry, the summary of its lifecycle, shows that such a deletion has begun.
+    So senders must read that entry for an agent with relatives, and need not for any other.
     """
     return bool(children_of(document) or parent_of(document) or attached_to(agent_id, document))
 
@@ -124,12 +128,17 @@ def _pages_in_layout(agent_id: str, document: Document) -> list[str]:
 
 
 def thread_labels(agent_id: str, document: Document) -> dict[str, str]:
-    """The labels that a thread's data list. A saver assumes that they are set, and skips them."""
+    """The labels that a thread's data list. Undoing its deletion must set them again, since a
+    LangGraph saver assumes that they are set, and skips them.
+    """
     return dict(document["data"].get("labels", ())) if _is_thread(agent_id, document) else {}
 
 
 def keep_belongings(agent_id: str, document: Document, present: Document) -> None:
-    """Attach to a restored state the pages that only the layout of ``present`` names."""
+    """Attach to a restored state the pages that only the layout of ``present`` names.
+
+    The restored layout lacks the newer pages, so a deletion would otherwise leave them behind.
+    """
     known = attached_to(agent_id, document)
     for name, keep in attached_to(agent_id, present).items():
         if name not in known:
@@ -138,7 +147,12 @@ def keep_belongings(agent_id: str, document: Document, present: Document) -> Non
 
 
 def note_restored_run(agent_id: str, document: Document, present: Document) -> None:
-    """Set `RESTORED_RUN` if a hosted graph is restored to a point between two runs."""
+    """Set `RESTORED_RUN` if a hosted graph is restored to a point between two runs.
+
+    Its thread is another state, which this restore does not rewind. The entry makes the graph check
+    that the thread has not continued since. ``document`` must already have the runtime entries of
+    ``present``.
+    """
     has_thread = prefixed_id(THREAD_PREFIX, agent_id) in attached_to(agent_id, present)
     if not has_thread:
         return

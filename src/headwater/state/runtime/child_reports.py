@@ -46,7 +46,10 @@ def own_round(child: Document) -> int:
 
 
 def may_retry(parent: Document, child: str) -> bool:
-    """Whether the child's last report was an error, and the parent awaits no further report."""
+    """Whether the child's last report was an error, and the parent awaits no further report.
+
+    Only then does a spawn with ``retry=True`` run the child again.
+    """
     runtime = runtime_of(parent)
     return child in runtime.get(FAILED_CHILDREN, ()) and child not in runtime.get(AWAITED, ())
 

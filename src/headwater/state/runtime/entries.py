@@ -2,7 +2,8 @@
 
 These *runtime entries* belong to the agent, not to a version of its state. A restore, a replacement
 and a repair keep them; a copy of the state under another id does not get them.
-`headwater.state.runtime.kept_calls` then adjusts the entries about calls.
+`headwater.state.runtime.kept_calls` then adjusts the entries about calls. As exceptions, a restore
+rewinds `NEXT` and `FAILING`, and a copy inherits the names of the asked questions.
 """
 
 from __future__ import annotations
@@ -94,7 +95,10 @@ def keep_runtime(document: Document, current: Document) -> None:
 
 
 def restore_runtime(document: Document, current: Document) -> None:
-    """Give a restored document the entries of ``current``, but its own `NEXT` and `FAILING`."""
+    """Give a restored document the entries of ``current``, but its own `NEXT` and `FAILING`.
+
+    If ``current`` is cancelled, these two come from it as well: a restore undoes no cancellation.
+    """
     past = runtime_of(document)
     keep_runtime(document, current)
     entries = document[_FIELD].get(RUNTIME)

@@ -2,6 +2,9 @@
 
 The messages are stored apart from the agent (`headwater.log.messages.inboxes`). The cursor is in
 the agent's own state, so taking a message and reacting to it are one change.
+
+A *stop* is a message on `STOP_TOPIC`, which asks a chat to end its turn. A *life* is the versions
+of an agent's id between two deletions.
 """
 
 from __future__ import annotations
@@ -152,7 +155,9 @@ class InboxCursor:
                 yield message
 
     def advance(self, messages: Iterable[StoredMessage], taken: Collection[int]) -> None:
-        """Mark the ids ``taken`` as taken. ``messages`` must be the whole inbox."""
+        """Mark the ids ``taken`` as taken. There must be at least one, and ``messages`` must be the
+        whole inbox.
+        """
         last = max(self.last, *taken)
         self.passed.update(message.id for message in messages if self.last < message.id < last)
         self.passed.difference_update(taken)
@@ -421,7 +426,10 @@ def _has_finished(document: Document) -> bool:
 
 
 def has_taken(document: Document) -> bool:
-    """Whether an agent has ever taken a message."""
+    """Whether an agent has ever taken a message, even in a change that failed.
+
+    Such an agent will probably take more, so an async session loads its inbox before a change.
+    """
     return CURSOR in runtime_of(document)
 
 
@@ -430,7 +438,10 @@ def unread_stops(
     document: Document,
     is_taken: Callable[[StoredMessage], bool] = lambda _: False,
 ) -> list[StoredMessage]:
-    """The stops that an agent has not taken, except for stops of messages that are still queued."""
+    """The stops that an agent has not taken, except for stops of messages that are still queued.
+
+    ``is_taken`` adds the messages that a function has used, and that its next change will take.
+    """
     if not messages or all(message.topic != STOP_TOPIC for message in messages):
         return []
     cursor = InboxCursor.of(runtime_of(document))
@@ -442,7 +453,10 @@ def unread_stops(
 
 
 def has_set_aside(document: Document) -> bool:
-    """Whether a message was set aside, and has not been taken since."""
+    """Whether a message was set aside, and has not been taken since.
+
+    Such a message keeps its alert open, and keeps the agent from expiring.
+    """
     entry = runtime_of(document).get(CURSOR)
     if not entry:
         return False

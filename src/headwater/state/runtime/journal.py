@@ -6,6 +6,9 @@ meaning, and no further note may have an integer as its value; see `ATTEMPTS`.
 A run of the function writes each field, unless its docstring names another writer. A restore
 rewinds the journal, but not the ledger, and a fork copies both. A field that is *kept* also
 survives a restore to an earlier version; see `keep_for_calls`.
+
+A *record* is something that a rerun of the turn must reach. A *note* is a further fact about the
+turn, which a rerun need not use. A *start* marks an idempotent effect that has begun.
 """
 
 from __future__ import annotations
@@ -289,7 +292,7 @@ def keep_for_calls(document: Document, later: Document, freed_turn: int) -> None
 
     They belong to the calls that the ledger still has: the converted task that was their argument,
     their starts, and the notes that identify them. ``freed_turn`` is the last turn whose UUIDs the
-    ledger has freed.
+    ledger has freed. The kept field `UNDONE` is left to `note_rewound`.
     """
     journal = document[_FIELD].setdefault(JOURNAL, {})
     later_journal = journal_of(later)

@@ -3,7 +3,7 @@
 A program keeps message ids in its state. If that state comes from another agent or another life,
 its ids must not match any message of this one. So the agent shows its own messages under higher
 ids from then on, by adding the entry `SHIFT`. Inboxes, the cursor and replies keep the stored ids,
-which all releases compute alike.
+which all releases compute alike. A *life* is the versions of an agent's id between two deletions.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ def keep_calls(
     has_other_deferrer = given.get(DEFERRER) not in (None, present.get(DEFERRER))
     changed: dict[str, Any] = {}
     if is_foreign or is_ahead or has_other_deferrer:
+        # The new shift puts every later id above all that either state has shown to a program.
         if highest := other.last + other.shift:
             changed[SHIFT] = max(highest, own.last + own.shift)
         given = {}  # the calls of another life cannot be answered in this one
@@ -138,7 +139,9 @@ class HeldKeys(NamedTuple):
 
     @classmethod
     def of(cls, runtime: Runtime, now_ms: int) -> HeldKeys:
-        """The keys that the present state holds. They do not expire, since a restore may follow."""
+        """The keys that the present state holds at ``now_ms``. The inbox keeps them beyond its own
+        limits on keys, since a restore may follow.
+        """
         replies = runtime.get(REPLIES, {})
         replied_at = {id_: StoredReply(*reply).at for id_, reply in replies.items()}
         ended_at = runtime.get(UNDONE, {}) | replied_at

@@ -15,7 +15,11 @@ change of the ledger even if the changes before it are lost.
 
 The same map holds *notes*, whose keys begin with `NOTE`. Readers of format 2 reject any other shape
 of entry, so a note is stored as the result of a finished effect named `NOTE`. Most notes have a
-type in `ledger_notes`.
+type in `ledger_notes`. A *format* is a version of the stored data, and 2 is an older one.
+
+A *round* is the steps between two changes that lower ``state.step``. An effect without a key
+belongs to one step of one round. Such a position is *forgotten* once a non-idempotent effect of it
+may have expired. An effect is *spent* once the program has continued past it.
 """
 
 from __future__ import annotations
@@ -129,6 +133,7 @@ class RecordedEffect:
     @property
     def decidable(self) -> bool:
         """Whether it can block its agent, and so can be confirmed or withdrawn."""
+        # A finished effect can if its result was lost, or if it has no key and is asked for again.
         return not self.finished or self.lost is not None or self.step is not None
 
     def entry(self) -> tuple[Any, ...]:
@@ -302,6 +307,7 @@ class LedgerEntries:
 
     def keep(self, effect: RecordedEffect, step: int) -> None:
         """Let an effect with a key outlast ``effects_keep``, until the state leaves this step."""
+        # Only the note's step matters. Its value is a placeholder in the shape of a `StepCall`.
         self._set_note(_ABOUT + effect.key, (0,), effect.token, step)
 
     def kept_for(self, effect: RecordedEffect) -> int:
@@ -432,7 +438,10 @@ class LedgerEntries:
         self._delete(effect.key)
 
     def may_have_expired(self, key: str, position: StepPosition) -> bool:
-        """Whether an effect that is not in the ledger may have been made before a restore."""
+        """Whether an effect that is not in the ledger may have been made before a restore.
+
+        If so, a non-idempotent call is not made, and becomes an unknown effect.
+        """
         round_, _step = position
         note = self._entries.get(_ABOUT + key)
         was_withdrawn = note is not None and StepCall(*note[_RESULT]).round == round_
@@ -528,7 +537,10 @@ class LedgerEntries:
             self._set_note(_CANCELLED, tuple(note))
 
     def cancel(self, step: int, *, cleans_up: bool) -> None:
-        """Record the interrupted step, and begin the round of the clean-up."""
+        """Record the interrupted step, and begin the round of the clean-up.
+
+        It does nothing for an agent with an empty ledger that has no clean-up.
+        """
         if cleans_up or self._entries:
             note = self._as_cancelled(step)
             self._set_cancelled(note)
@@ -536,7 +548,10 @@ class LedgerEntries:
             self.enter_round(interrupted_round + 1)
 
     def is_kept_for_forks(self, effect: RecordedEffect) -> bool:
-        """Whether an effect outlasts its step, because its agent is cancelled or cleans up."""
+        """Whether an effect outlasts its step, because its agent is cancelled or cleans up.
+
+        A fork of that agent returns to the interrupted step, and needs its results.
+        """
         runtime = unwrap(self._contexts).get(RUNTIME, ())
         is_cleaning = CANCELLED in runtime or FAILING in runtime
         if effect.step is None or not is_cleaning:
@@ -669,8 +684,8 @@ class LedgerEntries:
         self.put(effect)
 
     def decide_clean_up(self, *, has_undone: bool) -> None:
-        """Let the agent take steps again. If the clean-up ``has_undone`` the recorded effects, all
-        are removed, and so are made again.
+        """Let the agent take steps again. If the clean-up ``has_undone`` the recorded effects, the
+        finished ones are removed, and so are made again.
         """
         self._delete(CLEAN_UP)
         if (note := self.clean_up) is not None:
@@ -771,6 +786,7 @@ def restore_ledger(document: Document, current: Document) -> None:
 
     entries.offer_again([effect for effect in entries.keyless() if effect.token not in spent_then])
     for effect in past.effects():
+        # An effect that is not decidable has a key and a stored result.
         if not effect.decidable and entries.get(effect.key) is None:
             entries.put(effect, past.inputs_of(effect))
         present = entries.get(effect.key)

@@ -23,6 +23,8 @@ undoes     True once a node has hosted it with a class that has ``on_failure``
 
 The entry ``next`` is a wait if it has the key ``topics``, and otherwise an outcome. It gets the key
 ``at`` from `seal_next`, so an entry without that key is new in the open draft.
+
+A *life* is the versions of an agent's id between two deletions.
 """
 
 from __future__ import annotations
@@ -211,7 +213,11 @@ def wait_of(document: Document) -> StoredWait | None:
 
 
 def is_woken(document: Document, wake: WakeRequest) -> bool:
-    """Whether a wake request is still due, because the step that stored the wait did not see it."""
+    """Whether a wake request is still due, because the step that stored the wait did not see it.
+
+    A request is served if that step had read its id, or began at a later version of the agent than
+    the one that the request names.
+    """
     entry = runtime_of(document).get(NEXT, {})
     return bool(wake.id > entry.get("woken", 0) and wake.version >= entry.get("since", 0))
 
@@ -384,6 +390,7 @@ def seal_next(draft: RuntimeDraft, ended_wait: Any, origin: StepOrigin | None, n
     would wait again, instead of repeating the step.
 
     An early step keeps the wait until the step ends, since its wake request stays due as long.
+    The draft must have the entry ``next``.
     """
     entry = runtime_of(draft.document)[NEXT]
     is_early = origin is not None and origin.is_early
@@ -413,6 +420,7 @@ def _begin_or_end_on_failure(draft: RuntimeDraft, error: str) -> bool:
     runtime = runtime_of(draft.document)
     if FAILING in runtime:
         ledger = LedgerEntries(draft.tool_contexts)
+        # `set_next` has appended the clean-up's own error, if it had one.
         ledger.end_clean_up(draft.document["step"], is_complete=error == runtime[FAILING])
         set_runtime(draft, FAILING, None)
     elif UNDOES in runtime and CANCELLED not in runtime:
@@ -483,7 +491,10 @@ def former_names(kind: KindLike) -> tuple[str, ...]:
 
 
 def state_version_of(kind: KindLike) -> int | None:
-    """The state version of a new agent of this kind; None for a class without migrations."""
+    """The state version of a new agent of this kind; None for a class without migrations.
+
+    A kind that is given by name has no class to ask, so it gets `NODES_VERSION`.
+    """
     if isinstance(kind, str):
         return NODES_VERSION
     migrations = getattr(kind, "migrations", None)

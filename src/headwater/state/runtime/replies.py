@@ -12,7 +12,8 @@ deferrer      a digest that identifies this life of the agent, set by its first 
 undone        by id, the end time of each call that a replacement has removed from the state
 ============= ========================================================================
 
-A reply adds one entry and removes the oldest, so its change does not grow with earlier calls.
+A reply adds one entry and removes only those that are past their retention, so its change does not
+grow with earlier calls. A *life* is the versions of an agent's id between two deletions.
 """
 
 from __future__ import annotations
@@ -162,13 +163,19 @@ def reply_to(runtime: Mapping[str, Any], message_id: int) -> StoredReply | None:
 
 
 def may_be_forgotten(runtime: Mapping[str, Any], message_id: int, *, has_key: bool) -> bool:
-    """Whether a taken message may have had a reply that was removed."""
+    """Whether a taken message may have had a reply that was removed.
+
+    If so, a caller that finds no reply gets `ReplyExpired`.
+    """
     highest: int = runtime.get(FORGOTTEN, {}).get(REPLIES if has_key else BRIEF_REPLIES, 0)
     return message_id <= highest
 
 
 def replies_in(ops: Iterable[Op]) -> dict[int, StoredReply]:
-    """By message id, the replies that a patch adds, even if it removes them again."""
+    """By message id, the replies that a patch adds, even if it removes them again.
+
+    A waiting caller reads each change, so it gets its reply even if the state no longer has it.
+    """
     replies = {}
     for code, path, *arguments in ops:
         if code == SET and len(path) == 4 and path[:2] == ["tool_contexts", RUNTIME]:

@@ -52,7 +52,11 @@ def report_key(agent_id: str, round_: int = 0) -> str:
 
 
 def unchanged(document: Document, spawns: Mapping[str, Spawn]) -> list[str]:
-    """The ids among ``spawns`` whose entry in the outbox has not been replaced by a retry."""
+    """The ids among ``spawns`` whose entry in the outbox has not been replaced by a retry.
+
+    ``spawns`` have just been started. Only these ids may be crossed off, since a retry that was
+    spawned meanwhile has yet to be started.
+    """
     retries = runtime_of(document).get(RETRIES, {})
     return [child for child, spawn in spawns.items() if retries.get(child, 0) == spawn.retry]
 
