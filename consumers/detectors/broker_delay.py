@@ -31,6 +31,7 @@ class BrokerDelay:
         included so that a single slow node cannot be the majority.
         """
         reported_ms = [node.resources.broker_rtt_ms for node in living if node.resources]
+        # A negative value means that the node has no measurement.
         measured_ms = [ms for ms in reported_ms if ms >= 0]
         self.latest_ms = median_low([own_s * 1000, *measured_ms])
         self._samples_ms.append(self.latest_ms)

@@ -38,7 +38,9 @@ _REPLY_TIMEOUT_S = 3.0
 _HOSTED = frozenset({RouteStatus.RUNNING, RouteStatus.PAUSED})
 
 Hashes = dict[int, frozenset[str]]
-"""By version, the hashes that an agent's state had at that version in a replay."""
+"""By version, the hashes that an agent's state had at that version in a replay. There are several
+if records that make no version have changed the state.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,7 +116,9 @@ def snapshots_differ(agent_id: str, version: int, problems: Sequence[str], at_ms
 
 
 def is_comparison(event: FailureEvent) -> bool:
-    """Whether a failure comes from :func:`copy_differs` or :func:`snapshots_differ`."""
+    """Whether a failure comes from :func:`copy_differs` or :func:`snapshots_differ`. The audit
+    treats no other DATA_INCONSISTENCY as its own, and so ends no other.
+    """
     is_copy = event.subject == _OWNER or event.subject.startswith(_REPLICA)
     return (is_copy or event.subject == SNAPSHOTS) and "version" in event.context
 
@@ -212,7 +216,9 @@ class CopyVerifier:
         ]
         if not commands:
             return
-        self._commands.read(0)  # discards earlier replies, which would use up the timeout
+        # The client follows the replies to all senders. Discard those that arrived since the last
+        # call, or `ask` would spend its timeout on reading them.
+        self._commands.read(0)
         results = self._commands.ask(commands, _REPLY_TIMEOUT_S).outcomes
         yield from self._compare_with_replay(partition, list(reported_hashes(results)))
         yield from _absent_replicas(results, scope)
@@ -244,6 +250,7 @@ class CopyVerifier:
     ) -> dict[str, list[tuple[str, str]]]:
         """For each live node, the id and kind of the agents to verify there. An agent is verified
         on its owner, on its standby, and on the nodes whose replica of it was reported to differ.
+        The standby is the node that would take the agent over, and so keeps its replica.
         """
         by_node: dict[str, list[tuple[str, str]]] = {}
         for agent_id in ids:
@@ -271,7 +278,9 @@ class CopyVerifier:
 
 
 def _absent_replicas(results: Sequence[CommandResult], scope: AuditScope) -> Iterator[CopyVerdict]:
-    """Verdicts for the replicas that were reported to differ and no longer exist."""
+    """Verdicts for the replicas that were reported to differ and no longer exist. They count as
+    agreeing, so that their failures end.
+    """
     for result in results:
         agent_id = result.agent_id or ""
         has_no_copy = result.reported and not result.ok

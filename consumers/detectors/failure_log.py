@@ -171,6 +171,7 @@ class FailureLog:
                 del self._sent[key]
 
     def _has_read(self, event: FailureEvent, offset: int) -> bool:
+        """Whether the report at ``offset`` was read back, so that the table reflects it."""
         partition = partition_for("recovery", event.component)
         return self._tables.position("recovery", partition) > offset
 

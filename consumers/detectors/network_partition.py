@@ -194,6 +194,9 @@ class NetworkPartitionDetector:
         return self._silent_s(process, now_s) < process.lease_s
 
     def _find_new_nodes(self, live: Mapping[str, NodeProcess], now_s: float) -> frozenset[str]:
+        """The nodes whose links cannot be judged yet. Their peers need time to probe a restarted
+        node again, and then to report the result in a complete heartbeat.
+        """
         report_delay_s = max(_COMPLETE_BEAT_S, _COMPLETE_BEAT_LEASES * self._confirm_s)
         new_for_s = self._confirm_s + report_delay_s
         return frozenset(name for name, node in live.items() if now_s - node.first_s < new_for_s)
@@ -213,7 +216,9 @@ class NetworkPartitionDetector:
         }
 
     def findings(self, now_s: float) -> Iterator[Finding]:
-        """The minorities that have been isolated for a lease."""
+        """The minorities that have been isolated for the longest lease of the live nodes. This also
+        updates the sides that :meth:`cleared` uses.
+        """
         live = {name: node for name, node in self._processes.items() if self._is_live(node, now_s)}
         self._confirm_s = max((node.lease_s for node in live.values()), default=0.0)
         self._new_nodes = self._find_new_nodes(live, now_s)

@@ -5,7 +5,7 @@ after the heartbeat was due (:class:`~.health.Canary`). The silence must be long
 
 - the limit of phi-accrual (:mod:`.phi`) for the regularity of its heartbeats, at most 2.5 leases;
 - its lease and a quarter of an interval, since no other process may claim its agents before;
-- slightly more than its longest recent gap.
+- 1.3 times the longest recent gap between two of its heartbeats, also at most 2.5 leases.
 
 These times are extended while the detector itself is slow, and after the brokers delayed records.
 
@@ -48,7 +48,9 @@ from .phi import THRESHOLD, HeartbeatIntervals
 
 _BEATS_A_LEASE = 3
 _LONGEST_LEASES = 2.5
-"""However irregular its heartbeats are, they earn a process at most this many leases of silence."""
+"""However irregular its heartbeats are, they earn a process at most this many leases of silence.
+The extensions for a slow detector and for slow brokers come on top.
+"""
 _WORST_GAP_FACTOR = 1.3
 _OWNED_BYTES = 50_000
 """The room for a client's agents in the record of its failure."""
@@ -148,7 +150,9 @@ class NodeFailureDetector:
         return len(self._processes)
 
     def take(self, beat: Heartbeat, partition: int, now_s: float) -> None:
-        """Handle a heartbeat of a process that was not replaced."""
+        """Handle a heartbeat of a process that was not replaced. A new incarnation under the id of
+        a node means a restart, which is a crash unless the previous process was shutting down.
+        """
         key = _key(beat)
         if beat.mode is NodeMode.STOPPED and beat.role is not ProcessRole.NODE:
             self.forget(key)
@@ -203,7 +207,9 @@ class NodeFailureDetector:
         self.failed.pop(key, None)
 
     def forget_silent(self, since_s: float) -> None:
-        """Stop monitoring clients and services without a heartbeat since then."""
+        """Stop monitoring clients and services without a heartbeat since then. Nodes are left to
+        :meth:`forget`.
+        """
         for key, process in tuple(self._processes.items()):
             if process.beat.role is not ProcessRole.NODE and process.intervals.last_s < since_s:
                 self.forget(key)
@@ -337,6 +343,9 @@ class NodeFailureDetector:
         return f"{component_type} {others[0].node_id} runs" if others else ""
 
     def _node_cleared(self, event: FailureEvent, node_id: str) -> str:
+        """Why a node's failure has ended: the failed process sends heartbeats again, or a new one
+        has replaced it and the failed one has no agents left. A further failure ends it, too.
+        """
         node = self._processes.get(node_id)
         if node is None:
             return ""
@@ -410,7 +419,8 @@ def _describe_owned(agent_ids: Collection[str]) -> str:
 
 def lost_clients(clients: Iterable[NodeProcess], lease_s: float) -> Iterator[Finding]:
     """Findings for processes that fell silent before the detector started. Only detectors and
-    owners of agents are reported, and only if their lease is shorter than ``lease_s``.
+    owners of agents are reported, and only if their lease is shorter than ``lease_s``: the caller
+    has not verified enough silence for a longer one.
     """
     for client in clients:
         is_reported = bool(client.agents) or client.beat.role is ProcessRole.DETECTOR
@@ -425,10 +435,11 @@ def unseen_nodes(
     last_failure: Callable[[DedupKey], FailureEvent | None],
     lease_s: float,
 ) -> Iterator[Finding]:
-    """A finding for each node that has routes, is not in ``seen``, and has a lease of less than
-    ``lease_s``. ``last_failure`` returns the last failure with a key.
+    """A finding for each node that has routes, and is not among the nodes ``seen`` in heartbeats.
+    ``lease_s`` is as in :func:`lost_clients`. ``last_failure`` returns the last failure with a key.
     """
     for node_id in sorted(routes.nodes() - set(seen)):
+        # With no agent given as hosted, these are all agents that the node should have.
         waiting = routes.missing_from(node_id, {})
         if waiting and max(route.lease_ms for route in waiting) < lease_s * 1000:
             yield _unseen_node_finding(node_id, waiting, last_failure)

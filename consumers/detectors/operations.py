@@ -173,7 +173,8 @@ def _is_stale(later: RecordedOperation, earlier: RecordedOperation) -> bool:
 def _as_operation(recorded: RecordedOperation, clock: _OperationClock) -> Operation:
     operation = recorded.operation
     return Operation(
-        # Operations of a client may overlap, but those of a process may not.
+        # In a checked history, a process has one operation at a time. Those of a client may
+        # overlap, so each gets a process of its own.
         process=f"{operation.node_id}@{recorded.offset}",
         function=operation.kind.lower(),
         key=operation.agent_id,

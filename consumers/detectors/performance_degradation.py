@@ -144,6 +144,9 @@ class MetricSeries:
         self.bad_windows = self.unusual_windows = 0
 
     def _take_bad_window(self, brokers: BrokerDelay | None) -> None:
+        """Count the window towards a failure, unless a slow Kafka explains it. It stays out of the
+        baseline in either case. A change that lasts long enough becomes the new baseline.
+        """
         self.good_windows = 0
         self.unusual_windows += 1
         if brokers is None or not self._is_explained_by(brokers.ms):
@@ -167,7 +170,7 @@ class MetricSeries:
 
     def _is_explained_by(self, brokers_ms: float) -> bool:
         """Whether Kafka is slower than in the baseline: either by much, or by enough to account for
-        the last value.
+        the last value. Such a window does not count towards a failure.
         """
         _, median_ms, upper_quartile_ms = quantiles(self.brokers_ms)
         # `brokers_ms` is a recent peak, which on a busy Kafka is always much above the median. So
@@ -252,6 +255,9 @@ class PerformanceDegradationDetector:
     def _measure_step_time(
         self, process: NodeProcess, kind: str, start: _WindowStart, end: _WindowStart
     ) -> None:
+        """Add the median step time of a window. A heartbeat's histogram is cumulative, so the
+        window's is the difference between those at its ends.
+        """
         histogram = {}
         for bucket, total in end.latency.items():
             steps = total - start.latency.get(bucket, 0)

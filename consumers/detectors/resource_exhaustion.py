@@ -29,6 +29,7 @@ class ResourceThresholds:
     critical: float = 0.95
     """One sample at this share is a critical failure."""
     ends_below: float = 0.80
+    """A failure can end only below this share. The distance to ``high`` prevents flapping."""
     trend_from: float = 0.5
     """Below this share, the trend is ignored."""
     horizon_s: float = 60.0
@@ -109,7 +110,9 @@ class ResourceTrend:
         return share
 
     def full_in_s(self) -> float:
-        """The predicted time until the resource is full; infinite if its use does not increase."""
+        """The predicted time until the resource is full. Infinite if there are too few samples, if
+        the share is below ``trend_from``, or if it does not rise steadily.
+        """
         if len(self.samples) < _LEAST_SAMPLES or self.share < self.thresholds.trend_from:
             return float("inf")
         samples = list(self.samples)

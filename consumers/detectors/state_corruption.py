@@ -104,7 +104,9 @@ class TransitionHistory:
         """The incarnations of clients, as an ordered set."""
 
     def take(self, beat: Heartbeat) -> None:
-        """Apply a heartbeat; those of one process arrive in order."""
+        """Apply a heartbeat; those of one process arrive in order. A process's first declaration
+        stays; later heartbeats only extend the time for which it applies.
+        """
         if beat.kind != "BEAT":
             return
         if beat.role is ProcessRole.CLIENT:

@@ -50,7 +50,8 @@ _ROUND_TRIPS_A_DEADLINE = 30
 
 _PACE_CHANGES = 20
 """An agent's usual pace is known after this many changes."""
-# A version has stalled after this time, and after this multiple of its longest recent gap.
+# A version has stalled after this time, and after this multiple of the longest recent gap
+# between two changes.
 _STALL_MS = 60_000
 _STALL_FACTOR = 30
 
@@ -124,7 +125,9 @@ class TimeoutDetector:
         """
 
     def take(self, process: NodeProcess) -> None:
-        """Handle a complete heartbeat."""
+        """Handle a complete heartbeat. Only its *busy* agents are monitored, which excludes those
+        that wait without a failed step.
+        """
         # A new table each time, so that agents that are no longer busy are dropped.
         previous = self._paces.get(process.node_id, {})
         paces = self._paces[process.node_id] = {}
@@ -252,6 +255,9 @@ def _overdue_step(process: NodeProcess, report: AgentReport) -> Finding:
 def _repeated_timeouts(
     process: NodeProcess, report: AgentReport, brokers_ms: float
 ) -> Finding | None:
+    """The finding for an agent whose steps failed several times in a row, the last one by a
+    timeout. ``restarts`` counts these steps. ``brokers_ms`` is the round trip to Kafka.
+    """
     if report.restarts < _TIMEOUTS_IN_A_ROW or report.state not in _ACTIVE_MODES:
         return None
     if not is_cause(report.cause, TIMEOUT):

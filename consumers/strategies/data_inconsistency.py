@@ -96,7 +96,9 @@ class DataInconsistencyStrategy:
 
     @staticmethod
     def _replay(context: RecoveryContext, agent: str) -> dict[str, Any]:
-        """Read the agent's state from the log. Returns the step's record."""
+        """Read the agent's state from the log. Returns the step's record. This comes before the
+        agent is stopped, so an agent whose log cannot be read keeps its owner.
+        """
         recovered = context.client.recover(agent, upgrade=False)
         return {"version": recovered.version, "hash": recovered.state_hash.hex()}
 
@@ -113,7 +115,9 @@ class DataInconsistencyStrategy:
 
     @staticmethod
     def _verify_owner(context: RecoveryContext, agent: str, node_id: str) -> None:
-        """Raise :class:`NotProved` unless the state on the agent's node has the log's hash."""
+        """Raise :class:`NotProved` unless the state on the agent's node has the log's hash. An
+        agent that has left its node and needs none passes without a comparison.
+        """
         reported = send_command(context, "verify", CommandKind.VERIFY, agent, node_id)
         if not reported["ok"]:
             if context.wait_for(lambda: is_done(context, agent), _ROUTE_S):
@@ -131,7 +135,9 @@ class DataInconsistencyStrategy:
 def _check_effects(
     failure: FailureEvent, context: RecoveryContext, agent_id: str
 ) -> StrategyResult:
-    """Succeed if all effects of an agent are decided by now. Otherwise a person has to decide."""
+    """Succeed if all effects of an agent are decided by now. Otherwise a person has to decide. An
+    effect is undecided while it is unknown whether its call took place.
+    """
     try:
         recovered = context.client.recover(agent_id, upgrade=False)
     except AgentNotFound:

@@ -86,8 +86,8 @@ class StrikeCount(NamedTuple):
 
 
 def _is_overdue(process: NodeProcess, now_s: float) -> bool:
-    """Whether a failure of the process may be reported soon. With a short lease that is always so,
-    until the process is silent.
+    """Whether a failure of the process may be reported soon, so that the topics must not be read in
+    batches. With a short lease that is always so, until the process is silent.
     """
     is_long_lease = process.beat.lease_ms >= _BATCHED_LEASE_MS
     overdue_from_s = _OVERDUE_LEASES * process.lease_s if is_long_lease else 0.0
@@ -95,7 +95,9 @@ def _is_overdue(process: NodeProcess, now_s: float) -> bool:
 
 
 class FleetView:
-    """Tables that a thread keeps up to date from the topics. Its methods return copies."""
+    """Tables that a thread keeps up to date from the topics. Its methods return copies of
+    collections, but a returned `NodeProcess` keeps changing with its heartbeats.
+    """
 
     def __init__(self, config: Config, partitions: int = 1) -> None:
         self.partitions = partitions
@@ -244,7 +246,9 @@ class FleetView:
         return dict(self._heartbeats.latest)
 
     def process(self, node_id: str, incarnation: bytes = b"") -> NodeProcess | None:
-        """The process of a node with this incarnation, or the latest one."""
+        """The latest process of a node. With an ``incarnation``, that process if it is the latest
+        or the previous one, and otherwise None.
+        """
         latest = self._heartbeats.latest.get(node_id)
         previous = self._heartbeats.previous.get(node_id)
         if not incarnation:
@@ -263,7 +267,10 @@ class FleetView:
         return self._heartbeats.instances(role, suspended_clock())
 
     def live_and_silent(self) -> tuple[list[NodeProcess], list[NodeProcess]]:
-        """The processes with a heartbeat in the last three leases, and the processes without."""
+        """The processes with a heartbeat in the last three leases, and the processes without. A
+        recent one is in neither list if its last heartbeat was read while the tables were catching
+        up.
+        """
         now_s = suspended_clock()
         table = self._heartbeats
         live, silent = [], []
@@ -306,7 +313,8 @@ class FleetView:
 
     def route(self, agent_id: str) -> Route | None:
         """The route of an agent. An agent that sleeps or has finished may have none in the topic.
-        It then gets one from the log, with the status DONE, since no node has to run it.
+        It then gets one from the log, with the status DONE, since no node has to run it. None does
+        not prove that the agent is deleted; see :meth:`is_unknown`.
         """
         with self._lock:
             route = self._routes.get(agent_id)
@@ -324,8 +332,11 @@ class FleetView:
         return cache[agent_id]
 
     def is_unknown(self, agent_id: str) -> bool:
-        """Whether an agent has no route, although the log does not say that it has finished or was
-        deleted: the topic may be incomplete.
+        """Whether an agent's missing route proves nothing: the agent exists according to the log,
+        or the log cannot be read. The topic of routes may be incomplete.
+
+        This does not mean that there is no such agent. It is False for an agent that has a route,
+        and for one that the log shows as deleted or never created.
         """
         try:
             return self.route(agent_id) is None and self.exists(agent_id)
@@ -357,7 +368,8 @@ class FleetView:
 
     def starting(self, node_id: str, until_s: float = float("inf")) -> dict[str, str]:
         """The kind of each agent whose last START command sent it to this node before ``until_s``,
-        and whose route has not changed since. A node that crashes at once publishes no routes.
+        and whose route is older than that command. A node that crashes at once publishes no routes.
+        Agents without a route are left out.
         """
         kinds = {}
         with self._lock:
@@ -380,7 +392,9 @@ class FleetView:
             return {agent for agent, starts in self._started.items() if any(map(matches, starts))}
 
     def failed_since(self, node_id: str, since_s: float) -> bool:
-        """Whether a recovery has started for a process that the node has had since that time."""
+        """Whether a recovery of a node failure has started for a process that the node has had
+        since that time.
+        """
         return self._failed_s.get(node_id, 0.0) >= since_s
 
     def replies(self, command_id: str) -> list[CommandReply]:
@@ -420,7 +434,9 @@ class FleetView:
             return list(self._escalations.values())
 
     def exhausted(self) -> frozenset[str]:
-        """The nodes that lack a resource, and get no agents until that is resolved."""
+        """The nodes that lack a resource. They get no agents while that recovery runs or is
+        escalated.
+        """
         with self._lock:
             results = [self._outcomes[failure_id] for failure_id in self._open_exhaustions]
         return frozenset(node for result in results for node in nodes_of(result.component))

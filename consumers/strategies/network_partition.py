@@ -370,6 +370,8 @@ def _differing(context: RecoveryContext, node_id: str, replies: AgentReplies) ->
         context.check()  # each agent needs a read of the log, so this loop may take long
         copy = replies.details[agent]
         route = context.fleet.route(agent)
+        # An owner's copy no longer matters once the agent has moved. A replica is compared
+        # wherever the agent runs.
         has_moved = route is not None and route.node_id != node_id
         if not copy["replica"] and has_moved:
             continue
@@ -395,7 +397,12 @@ def _present_nodes(context: RecoveryContext) -> set[str]:
 def _ask_present(
     context: RecoveryContext, commands: Sequence[Command], timeout_s: float
 ) -> PresentReplies:
-    """Send commands, and wait only for the replies of nodes that are present."""
+    """Send commands, and wait only for the replies of nodes that are present. Any other node has no
+    error in the result, even if it has not replied.
+
+    ``timeout_s`` is no upper bound: :meth:`RecoveryContext.ask` extends it for slow brokers, and
+    begins it again as long as nodes report progress.
+    """
 
     def is_awaited(command: Command) -> bool:
         return not context.final(command) and command.node_id in _present_nodes(context)

@@ -7,6 +7,10 @@ The failed process is a node, a client or a service.
 - A client's agent is started only if it was opened with a kind, which says what node may continue
   it. The others wait for their program, which may only be suspended in a debugger.
 - A service leaves no agents. Another instance does its work, if there is one.
+
+An *incarnation* identifies one process of a node or a client. A *step* is either a recorded action
+of the recovery, or a unit of an agent's work. An agent gets a *strike* if its node fails before it
+has completed a step there.
 """
 
 from __future__ import annotations
@@ -124,6 +128,10 @@ class NodeFailureStrategy:
     def _recover_service(
         self, role: ProcessRole, failure: FailureEvent, context: RecoveryContext
     ) -> StrategyResult:
+        """Wait for another instance of the service, since no strategy starts one. If none appears,
+        the failure is escalated. Once a person has resolved that, the recovery succeeds without
+        one.
+        """
         service = role.lower()
         incarnation = incarnation_of(failure)
 
@@ -148,6 +156,9 @@ class NodeFailureStrategy:
     # -- a failed client
 
     def _recover_client(self, failure: FailureEvent, context: RecoveryContext) -> StrategyResult:
+        """Start the client's agents that have a kind on nodes. This fails while the log shows the
+        client as the owner of any agent, unless a person has resolved the escalation.
+        """
         incarnation = incarnation_of(failure)
         origins = self._find_client_agents(failure, context)
         mover = AgentMover(context, origins, excluded=(), owner=incarnation)
@@ -200,6 +211,9 @@ class NodeFailureStrategy:
     # -- a failed node
 
     def _recover_node(self, failure: FailureEvent, context: RecoveryContext) -> StrategyResult:
+        """Move the ordinary agents first, and then quarantine the suspects or start them one at a
+        time.
+        """
         node_id = failure.component.removeprefix("node:")
         incarnation = incarnation_of(failure)
         origins, record = self._find_node_agents(context, node_id, incarnation)
@@ -238,6 +252,7 @@ class NodeFailureStrategy:
 
         # The further rounds come last, because agents that fit no node may wait for long.
         self._move(context, mover, ordinary, rounds=_ROUNDS)
+        # Waiting for room has no time limit, so agents that were missed get their attempt first.
         if lacks_room(context, mover) and not self._has_missed(context, node_id, origins):
             await_room(context, mover, ordinary, sorted(trial), self._patience_s)
         result = self._node_result(context, node_id, mover, quarantined)
@@ -254,7 +269,9 @@ class NodeFailureStrategy:
         successor: NodeProcess,
         agents: Sequence[str],
     ) -> None:
-        """Wait until these agents have a new owner, or the node has restarted once more."""
+        """Wait until these agents have a new owner, the node has restarted once more, or the
+        patience has run out. The caller moves the agents that are left.
+        """
 
         def is_over() -> bool:
             if all(map(mover.elsewhere, agents)):
@@ -264,7 +281,8 @@ class NodeFailureStrategy:
         context.wait_for(is_over, context.patience_s(self._patience_s))
 
     def _has_missed(self, context: RecoveryContext, node_id: str, origins: Origins) -> bool:
-        """Whether the failed process had more agents than the tables showed at first.
+        """Whether the failed process had more agents than the tables showed at first, so that a
+        further attempt is needed. False once the failure has cleared.
 
         This asks the brokers for the ends of two topics. It is called after the known agents were
         started, so that they do not wait for these requests.
@@ -441,7 +459,9 @@ def _move_step(round_number: int, batch_number: int) -> str:
 
 
 def _can_proceed(mover: AgentMover, agents: Sequence[str]) -> bool:
-    """Whether one of the agents has moved or has a node to try, or all of them were deleted."""
+    """Whether one of the agents has moved or has a node to try, or all of them were deleted. Only
+    then can a further round make progress.
+    """
     if any(mover.elsewhere(agent) for agent in agents) or mover.are_deleted(agents):
         return True
     return bool(mover.plan(agents)["targets"])
@@ -494,6 +514,9 @@ def _strikes_to_record(strikes: Mapping[str, int]) -> dict[str, int]:
 
 
 def _report_to_parent(context: RecoveryContext, agent: str, error: str) -> None:
+    """If the agent is a child, send ``error`` to its parent as its outcome, since a quarantined
+    child does not finish.
+    """
     # An agent whose state cannot be read is quarantined all the same.
     with suppress(TerminalError):
         document = context.client.recover(agent, upgrade=False).agent.document

@@ -308,6 +308,7 @@ def _take_action(
     elif action in (Action.MOVE_SOME, Action.MOVE_ALL):
         shed = _SHED_SOME if action is Action.MOVE_SOME else _SHED_ALL
         for node_id in diagnosis.nodes:
+            # With a share of 1, the policy alone decides how much of the load moves.
             chosen = heaviest(_agents_on(context, node_id, kind), share=1.0, shed=shed)
             items += move_away(context, f"{action.value.lower()}.{node_id}", node_id, chosen)
     return items
@@ -347,7 +348,8 @@ def _agents_on(context: RecoveryContext, node_id: str, kind: str) -> list[AgentR
 
 def step_times(context: RecoveryContext, kind: str) -> dict[str, float]:
     """The median step time on each node that has agents of a kind now, in milliseconds. It is the
-    node's metric if there is one, and otherwise the kind's latency in the heartbeats.
+    node's metric, which covers all of its kinds, if there is one. Otherwise it is the kind's
+    latency in the heartbeats.
     """
     step_ms = {}
     for node_id, process in context.fleet.processes().items():

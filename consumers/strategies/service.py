@@ -202,6 +202,7 @@ class RecoveryService:
             yield gauge("recoveries_running", "Recoveries of failures in progress.", running)
 
     def _owns_component(self, component: str) -> bool:
+        """Whether this instance opens and resolves the alerts of a component."""
         # After a stall, another instance may have the partition.
         return partition_for("recovery", component) in self._partitions and not self.problem()
 
@@ -333,13 +334,16 @@ class RecoveryService:
             self._commit(asynchronous=True)
 
     def _running_severities(self) -> list[Severity]:
-        """The severity of each recovery that runs in this instance, and is not idle."""
+        """The severity of each recovery that runs in this instance, and is not idle. Admission
+        counts these against its limit; a recovery is idle during a long wait.
+        """
         runs = [run for partition in self._partitions.values() for run in partition.runs.values()]
         return [run.journal.result.severity for run in runs if not run.context.idle]
 
     def _confirm_ownership(self) -> bool:
         """After a stall, whether this instance still owns its partitions. A synchronous commit asks
-        the group. No recovery starts until the outcomes of other instances have been read.
+        the group; without an offset to commit, the answer is True. No recovery starts until the
+        outcomes of other instances have been read.
         """
         for number, partition in self._partitions.items():
             partition.await_outcomes(self._outcomes_end(number))
@@ -350,6 +354,9 @@ class RecoveryService:
         return end
 
     def _poll(self) -> list[Message]:
+        """Poll the recovery topic. While there is work, poll more often, and keep the fleet view
+        from reading in batches.
+        """
         partitions = self._partitions.values()
         is_idle = not self._newly_assigned and all(partition.is_idle for partition in partitions)
         if not is_idle:

@@ -86,6 +86,7 @@ class StateCorruptionStrategy:
             )
             context.require_acknowledgement(message)
             return StrategyResult(success=True, message=message)
+        # Once the stop has begun, the last copy was dealt with, and the owner may have dropped it.
         if not context.begun("stop"):
             _save_last_copy(context, agent)
         origin = stop(context, agent)
@@ -109,6 +110,7 @@ def _save_last_copy(context: RecoveryContext, agent: str) -> None:
     route = live_route(context, agent)
     if route is None or not _may_be_lost(context, agent):
         return
+    # A warm replica survives the stop. Only the most likely holder is asked for one.
     if holders := replica_nodes(context, agent):
         reply = send_command(context, "ask", CommandKind.VERIFY, agent, holders[0])
         if reply.get("replica"):

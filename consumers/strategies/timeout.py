@@ -67,6 +67,7 @@ class TimeoutStrategy:
                 error="it cannot restart the agent",
                 after_s=back_off_s(context.attempt),
             )
+        # Progress is measured from this position. The failure's epoch overrides the route's.
         stuck_at = {"epoch": route.epoch, **_reported_position(failure)}
         if _is_unstuck(context, agent, stuck_at):
             return StrategyResult(success=True, message=f"{agent} resumed by itself")
@@ -96,6 +97,7 @@ def _move(
     excluded = _nodes_to_avoid(context, route.node_id)
     mover = AgentMover(context, {agent: Origin.of(route)}, excluded=excluded)
     if not context.begun("stop"):
+        # Stop the agent only if another node would take it. A stop that has begun is finished.
         refusals = mover.plan([agent])["refused"]
         if refusals:
             # The agent stays on its node, which restarts it after a back-off.

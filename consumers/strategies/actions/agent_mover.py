@@ -2,6 +2,10 @@
 
 The routes decide whether an agent has moved, not only the replies to the START commands: another
 process may have claimed the agent meanwhile.
+
+A *step* of a recovery is an action that its journal records, so that another instance can continue.
+An agent gets a *strike* if its node fails before the agent has completed a step of its own there,
+and is then a *suspect*; see :mod:`.quarantine`.
 """
 
 from __future__ import annotations
@@ -98,6 +102,8 @@ def _pseudo_node_of(route: Route | None, epoch: int) -> str:
     if route is None:
         return ""
     if route.pending:
+        # A pending route waits for any node to claim the agent. That is ordinary if the agent is
+        # queued or was woken, but not if it waits for newer code (`needed_version`).
         was_woken = route.epoch > epoch and not route.needed_version
         return _IN_QUEUE if was_woken or is_cause(route.cause, QUEUED) else ""
     has_ended = route.status in (RouteStatus.DONE, RouteStatus.STOPPED)
@@ -189,7 +195,9 @@ class AgentMover:
         return self._plan(agents, self._tried)
 
     def fits_any_node(self, agents: Iterable[str]) -> bool:
-        """Whether there is a node for one of the agents, counting the nodes that were tried."""
+        """Whether there is a node for one of the agents, counting the nodes that were tried. If
+        there is none, it is worth waiting for a new node.
+        """
         return bool(self._plan(agents, tried={})["targets"])
 
     def exclude(self, agent: str, node_id: str) -> None:
@@ -233,7 +241,8 @@ class AgentMover:
     def offer_again(self, agents: Sequence[str], *, one_by_one: bool = False) -> dict[str, int]:
         """Try all nodes once more. Call it within a step, since it records none of its own.
 
-        Returns the strikes that were reset.
+        Returns 0 for each agent whose strikes were reset, which happens only with ``one_by_one``.
+        The caller must record that under ``strikes``, where the fleet view reads it.
         """
         strikes: dict[str, int] = {}
         self._tried |= {agent: set() for agent in agents}
@@ -335,6 +344,7 @@ class AgentMover:
                     "timeout_s": _CLAIM_S + context.lease_s,
                     "claim": self._claim,
                     "owner": self.owner.hex(),
+                    # The new node may later return the agents to their assigned nodes.
                     "movable": context.failure.type is FailureType.NODE_FAILURE,
                     # If a suspect crashes the node, its route lets that node's recovery find it.
                     "routed_first": any(agent in suspects for agent in agents),
@@ -472,8 +482,8 @@ class AgentMover:
         return has_restarted or fleet.failed_since(node_id, began_s) or not self.has_moved(agent)
 
     def _await_first_steps(self, node_of: Mapping[str, str], began_s: float) -> list[str]:
-        """Wait until each agent has completed a step, or its node has failed after ``began_s``.
-        Returns the agents that are cleared of suspicion.
+        """Wait until each agent has completed a step or needs no node, or its start has failed, for
+        at most `_FIRST_STEP_S`. Returns the agents that are cleared of suspicion.
         """
         fleet = self._context.fleet
 
@@ -517,6 +527,7 @@ class AgentMover:
         agents = list(self.origins)
         for step in self._context.journal.result.steps:
             _attempt, _, name = step.name.partition(".")
+            # These steps start agents, and have recorded a `MovePlan` as their detail.
             if step.state is StepState.BEGUN and name.startswith(("move.", "trial")):
                 for planned in step.detail.get("targets", {}).values():
                     agents += planned
@@ -581,8 +592,9 @@ class AgentMover:
         return all(map(self._is_deleted, agents))
 
     def _is_deleted(self, agent: str) -> bool:
-        """Whether the agent was deleted. This reads the log, so it is not part of
-        :meth:`elsewhere`, which waits call often.
+        """Whether the agent was deleted: it has no route, and the log confirms that it does not
+        exist. Never true for a client's agents, which need no route. This reads the log, so it is
+        not part of :meth:`elsewhere`, which waits call often.
         """
         fleet = self._context.fleet
         if self.owner or fleet.route(agent):

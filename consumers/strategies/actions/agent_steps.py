@@ -52,6 +52,7 @@ def send_command(
             "error": replies.errors.get(agent, ""),
         }
 
+    # The recorded epoch keeps a repeated command from reaching a new agent that reuses the id.
     epochs = epochs_of([context.fleet.route(agent)])
     record: dict[str, Any] = context.step(
         name, act, lambda: {"node_id": node_id, "command": command_type.value, "epochs": epochs}
@@ -86,6 +87,7 @@ def stop(context: RecoveryContext, agent: str) -> Origin | None:
             CommandKind.STOP,
             [(agent, detail["kind"])],
             name="stop",
+            # With `handover` the route stays as it is, and does not become STOPPED.
             arguments={"handover": True, "grace_s": 1.0},
             epochs={agent: detail["epoch"]},
         )
@@ -120,7 +122,9 @@ def start(
 
 
 def live_route(context: RecoveryContext, agent: str) -> Route | None:
-    """The agent's route if the agent should run and its node is present, or else None."""
+    """The agent's route if the agent should run and its node is present, or else None. A node is
+    *present* until its failure is reported, or it has been silent for three leases.
+    """
     route = context.fleet.route(agent)
     if route is None or not route.needs_node:
         return None
@@ -144,7 +148,9 @@ def report_of(context: RecoveryContext, agent: str) -> AgentReport | None:
 
 
 def needs_node(context: RecoveryContext, agent: str) -> bool:
-    """Whether some node should run the agent."""
+    """Whether some node should run the agent. Without a route that is assumed, unless the log shows
+    that the agent does not exist.
+    """
     route = context.fleet.route(agent)
     return context.fleet.is_unknown(agent) if route is None else route.needs_node
 
@@ -153,12 +159,16 @@ def is_done(context: RecoveryContext, agent: str) -> bool:
     """Whether the agent sleeps, has finished, or was stopped or deleted."""
     route = context.fleet.route(agent)
     if route is None:
+        # A missing route means a deletion only if the log confirms it.
         return not context.fleet.is_unknown(agent)
     return route.status in (RouteStatus.DONE, RouteStatus.STOPPED)
 
 
 def replica_nodes(context: RecoveryContext, agent: str) -> list[str]:
-    """The nodes that may have a warm replica of an agent. Its standby comes first, if alive."""
+    """The nodes that may have a warm replica of an agent. Its standby comes first, if alive. That
+    is the node that would take the agent over. Heartbeats only count replicas, so all present nodes
+    that have any follow.
+    """
     route = context.fleet.route(agent)
     nodes = context.fleet.nodes()
     if route is None:

@@ -21,7 +21,9 @@ _LONGEST_PAUSE_S = 15.0
 
 
 def lacks_room(context: RecoveryContext, mover: AgentMover) -> bool:
-    """Whether agents wait for room, or another instance has begun that wait."""
+    """Whether agents wait for room, or another instance has begun that wait. If so, call
+    :func:`await_room`.
+    """
     return bool(mover.without_room) or context.begun(_STEP)
 
 
@@ -60,6 +62,7 @@ def await_room(
                     "full; they resume by themselves once there is room, or you start a node"
                 )
             waited_s += pause_s
+        # The fleet view reads the resets of strikes from the step's record.
         return {"strikes": strikes}
 
     context.step(_STEP, act)

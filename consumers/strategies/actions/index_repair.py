@@ -2,6 +2,10 @@
 
 Only the compactor writes the index, so a note in the log asks it for the repair. No agent is
 stopped and no state is changed. A repair has succeeded once the detector finds nothing wrong.
+
+An agent's *life entry* is its record in the index with its start, labels, due time and outcome.
+*Pages* and *lists* lead to these entries. A *note* is a record among an agent's events that does
+not change its state.
 """
 
 from __future__ import annotations
@@ -47,10 +51,13 @@ def repair_life(context: RecoveryContext, agent: str) -> StrategyResult:
             # Only a rebuild brings back the agent's own index entry.
             message = f"{context.failure.description}; see `headwater rebuild --help`"
             return StrategyResult(success=False, message=message, again=False)
+    # The compactor marks an entry with its damage when it begins a repair. `LOST_LIFE` has that
+    # mark, too, but only stands in for an entry that cannot be decoded.
     compactor_has_begun = life is not LOST_LIFE and life.damage
     if not compactor_has_begun:
         _request(context, agent, IndexRepair.ENTRY)
     message = context.step("derive", lambda _: _await_derived(context, agent))["message"]
+    # The audit reports an entry for as long as it has the mark, which this note removes.
     _request(context, agent, IndexRepair.REPORTED)
     return _await_confirmation(context, message)
 

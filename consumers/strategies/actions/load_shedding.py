@@ -113,6 +113,7 @@ def _move_batch_away(
             for command in commands
             for agent in command.agents
         }
+        # If one of these agents is placed again, it goes to a node that it has not tried.
         for agent, target in target_of.items():
             mover.exclude(agent, target)
         return _migration_record(target_of, plan["refused"], replies)
@@ -149,6 +150,7 @@ def _ask_to_migrate(
     def is_settled(command: Command) -> bool:
         if context.final(command):
             return True
+        # The node has finished, except for agents in a call that is not idempotent.
         return not waits and awaits_calls(context.fleet.replies(command.command_id))
 
     replies = context.ask(commands, _REPLY_S, lambda: all(map(is_settled, commands)))
@@ -242,6 +244,9 @@ def temporary_limits(context: RecoveryContext) -> Iterator[None]:
 
 
 def _remove_limits(context: RecoveryContext) -> None:
+    """Remove the limits of all recorded throttle steps, without waiting for replies. The commands
+    do not expire, and are sent even if the recovery is superseded, so that no limit stays.
+    """
     # This covers all attempts, because one that failed may have left its limits in place.
     limits: set[tuple[str, str]] = set()
     for step in context.journal.result.steps:

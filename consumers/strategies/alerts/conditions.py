@@ -1,7 +1,8 @@
 """Opens an escalation for each condition that lasts, and resolves it when the condition has ended.
 
 Every instance observes all conditions, but handles only those whose components are in its
-partitions. A condition that cannot be observed does not count as ended.
+partitions. A condition that cannot be observed does not count as ended. A process's ``conditions``
+are None while it does not know them, and empty if it knows that none holds.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ _LASTS_S = 5.0
 """How long a condition must last before its alert fires, and be over before the alert resolves."""
 _CRASHES = 3
 _CRASHES_S = 300.0
+"""A service is in a crash loop after `_CRASHES` crashes within this time."""
 _STEADY_S = 60.0
 """By this time a new process counts as steady, and a dead one's partitions have a new owner."""
 _REPORTERS = {
@@ -116,6 +118,9 @@ class AlertWatch:
         self._write()
 
     def _write(self) -> None:
+        """Write the decided changes, in order. An escalated failure belongs to its recovery, so
+        only the failure's end is reported, and the recovery then closes the escalation.
+        """
         while self._unwritten:
             escalation = self._unwritten[0]
             if condition_name(escalation):
@@ -185,14 +190,20 @@ class AlertWatch:
             )
         if name in _ALWAYS_OBSERVED:
             return True
+        # This alert is shared by many agents of a kind. One of them may be overlooked until every
+        # node has listed all of its agents.
         if component_type == "kind":
             nodes = self._live_of(ProcessRole.NODE)
             return bool(nodes) and all(node.all_listed for node in nodes)
         return self._has_ended_for_agent(name, subject)
 
     def _has_ended_for_agent(self, name: str, agent_id: str) -> bool:
+        """Whether the condition of a single agent is known to be over, so that its alert may
+        resolve. A missing route or report proves nothing. Any alert without a rule here stays open.
+        """
         if name == "AgentPaused":
             is_paused = is_paused_by_node(self._fleet.route(agent_id))
+            # `is_unknown` means that the route is missing although the agent may exist.
             return not is_paused and not self._fleet.is_unknown(agent_id)
         if name == "AgentFailing":
             return self._is_working(agent_id, or_else=set(RouteStatus) - {RouteStatus.RUNNING})
@@ -210,8 +221,8 @@ class AlertWatch:
         return bool(reporters) and all(process.conditions is not None for process in reporters)
 
     def _is_working(self, agent_id: str, or_else: Iterable[RouteStatus]) -> bool:
-        """Whether an agent's last step has succeeded. Also true if the agent is deleted, or has one
-        of the statuses ``or_else``.
+        """Whether a live node reports that the agent's last step has succeeded. Also true if the
+        log shows that the agent is deleted, or if it has one of the statuses ``or_else``.
         """
         route = self._fleet.route(agent_id)
         if route is None or route.status in or_else:
@@ -229,6 +240,9 @@ class AlertWatch:
         )
 
     def _crash_loops(self, now_s: float) -> Iterator[Condition]:
+        """A condition for each service that keeps crashing, unless a process that started after the
+        last crash runs steadily. A clean shutdown removes a process, so a silent one has crashed.
+        """
         for role in SERVICES:
             crashes = 0
             last_s = now_s - _CRASHES_S
@@ -249,7 +263,9 @@ class AlertWatch:
             yield Condition("TopicLost", "fleet", f"the brokers no longer have {names}")
 
     def _uncompacted(self, now_s: float) -> Iterator[Condition]:
-        """Compactors report their own lag. It is measured here only while none runs."""
+        """Compactors report their own lag. It is measured here only while none runs, and only until
+        some is found: without a compactor it cannot shrink.
+        """
         if self._live_of(ProcessRole.COMPACTOR) or not self._is_mine("fleet"):
             self._lag = 0
             self._lag_due_s = math.inf

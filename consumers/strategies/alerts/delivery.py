@@ -35,7 +35,7 @@ _MOST_WAITING = 1000
 _CLOSE_S = 3.0
 
 OnDelivery = Callable[[Escalation, Notifier, str], None]
-"""Called after a delivery, and with the error after its first failed attempt."""
+"""Called with an empty string after a delivery, and with the error if the first attempt fails."""
 
 
 @dataclass(slots=True, eq=False)
@@ -214,7 +214,9 @@ class DeliveryReceipts:
                 del self._updated_at[oldest]
 
     def has(self, escalation: Escalation, notifier: Notifier, *, any_version: bool = False) -> bool:
-        """Whether the notifier has received the escalation."""
+        """Whether the notifier has received this version of the escalation, which ``updated_at``
+        identifies, or with ``any_version`` any of them.
+        """
         received = self._updated_at.get((escalation.failure_id, notifier.name))
         if received is None:
             return False

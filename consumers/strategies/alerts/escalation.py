@@ -33,7 +33,9 @@ from .notifiers import LogNotifier, Notifier
 log = logging.getLogger("headwater.strategies")
 
 _ATTEMPT_S = 12.0
+"""How long to wait for the first attempts of notifications, or to read an escalation back."""
 _JUST_SENT_S = 5.0
+"""A missing receipt does not count for this long after a change: it may be on its way."""
 
 
 class Escalator:
@@ -172,6 +174,9 @@ class Escalator:
         return is_of_shadow or self._drill(result.component)
 
     def _is_due_again(self, escalation: Escalation, notifier: Notifier) -> bool:
+        """Whether to repeat a notification: it has no receipt and its retry period is not over, or
+        the notifier's alert would expire. The log gets no receipts, and no repetitions.
+        """
         age_s = (wall_ms() - escalation.updated_at) / 1000
         is_in_retry_period = _JUST_SENT_S < age_s < RETRY_FOR_S
         is_missed = is_in_retry_period and not self.receipts.has(escalation, notifier)
@@ -185,6 +190,9 @@ class Escalator:
     def _notify(
         self, escalation: Escalation, wanted: Callable[[Notifier], bool] = lambda _: True
     ) -> list[QueuedNotification]:
+        """Queue the escalation for the ``wanted`` notifiers. A further crash in a crash loop goes
+        only to the log, because people were already alerted to the loop.
+        """
         queues = [queue for queue in self._queues if wanted(queue.notifier)]
         if queues and self._is_part_of_crash_loop(escalation):
             queues = [queue for queue in queues if isinstance(queue.notifier, LogNotifier)]
@@ -224,6 +232,7 @@ class Escalator:
         )  # fmt: skip
 
     def _put(self, journal: RecoveryJournal, escalation: Escalation, *, wait: bool) -> None:
+        """Write a recovery's escalation and notify, once the journal's records are in the log."""
         journal.settle()
         self._sender.put("escalations", escalation.failure_id, escalation)
         deliveries = self._notify(escalation)

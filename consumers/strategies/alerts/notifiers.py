@@ -227,6 +227,7 @@ def outgoing(escalation: Escalation, config: Config | None) -> Escalation:
 
 
 def _sends_texts(config: Config) -> bool:
+    """Whether alerts may have free text. By default they may, unless data is encrypted."""
     if config.alert_texts is None:
         return config.encryption_key is None
     return config.alert_texts

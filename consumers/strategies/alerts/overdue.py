@@ -43,6 +43,7 @@ _READ_S = 8.0
 _CALM_READ_S = 600.0
 _WARN_S = 60.0
 _MOST_KINDS = 1000
+"""Once this many kinds have a series, the series of kinds that are gone are dropped."""
 _GAUGES = {
     "pending": ("a node", (Situation.PENDING, Situation.DOWN)),
     "queued": (
@@ -102,7 +103,9 @@ class OverdueWatch:
         return self._conditions
 
     def known(self, nodes: Iterable[NodeProcess]) -> dict[str, bool]:
-        """For each alert, whether the last check would have found its agents."""
+        """For each alert, whether the last check would have found its agents. Only then may the
+        alert resolve because its condition is missing.
+        """
         is_listed = all(node.all_listed for node in nodes)
         return dict.fromkeys(OVERDUE_ALERTS, is_listed) | {NOT_WOKEN: self._knows_log}
 
@@ -120,6 +123,8 @@ class OverdueWatch:
             for agent in agents:
                 if agent.situation not in situations:
                     continue
+                # The wait by the agent's records, if they have a time, and by this watch's own
+                # observation. The longer one counts.
                 stated_s = (now_ms - (agent.since_ms or now_ms)) / 1000
                 observed_s = now_s - self._check.seen_s(agent)
                 counts[agent.kind] += 1

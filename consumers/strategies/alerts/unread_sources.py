@@ -30,7 +30,7 @@ class UnreadSources:
         self._unread: dict[tuple[str, str], int] = {}
         """The number of unread records at the last read, by kind and topic."""
         self.is_known = False
-        """Whether the last read was complete."""
+        """Whether the last read was complete. Only then may an alert resolve."""
 
     def conditions(
         self, live: Iterable[NodeProcess], open_: Collection[tuple[str, str]]

@@ -124,7 +124,9 @@ class RecoveryJournal:
                 self.audit("step.done", f"{action} is done", audited)
 
     def note(self, name: str, detail: Mapping[str, Any]) -> None:
-        """Record a fact as a step that is done; it is written with the next change."""
+        """Record a fact as a step that is done, unless the step exists already. It is not sent
+        until the next :meth:`write`, which the start and the end of a step call.
+        """
         with self._lock:
             if self.step(name) is None:
                 now = self._clock()

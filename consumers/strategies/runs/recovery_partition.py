@@ -230,6 +230,7 @@ class RecoveryPartition:
         queued = self._queue.find(failure.failure_id)
         if run is not None and not run.ended:
             if failure.resolved:
+                # The end is not in the outcomes yet, so a successor must read this record again.
                 run.context.clear()
                 self._queue.hold(offset, failure.failure_id)
             else:
@@ -277,7 +278,9 @@ class RecoveryPartition:
         self._resume_if_resolved(escalation)
 
     def _delete_old_records(self) -> None:
-        """Write tombstones for the recoveries and the conditions that ended long ago."""
+        """Write tombstones for the recoveries and the conditions that ended long ago. A recovery
+        stays while its escalation is open.
+        """
         self._delete_due_s = suspended_clock() + _DELETE_EVERY_S
         sender = self._factory.shared.sender
         # A clock that is ahead of the brokers' must not delete anything early.
@@ -343,6 +346,7 @@ class RecoveryPartition:
     def knows(self, result: RecoveryResult) -> bool:
         """Whether this instance knows more of a recovery than ``result``, which another instance
         has written: the recovery runs here, or it has ended here and ``result`` says that it runs.
+        If so, ``result`` must be replaced by :meth:`write_again`.
         """
         if result.failure_id in self._ended:
             return result.status is RecoveryStatus.RUNNING

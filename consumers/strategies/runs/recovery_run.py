@@ -66,7 +66,9 @@ class RecoveryRun:
         self._resumed = resumed
         """Whether the recovery continues from its record, and does not begin."""
         self.cleared_late = False
-        """Whether the failure cleared while the recovery was being escalated."""
+        """Whether the failure cleared while the recovery was being escalated. If so, its partition
+        runs it once more, to close the escalation.
+        """
         self.context = self._new_context()
         """The context of the present attempt. Each attempt has a new one."""
         self._thread = threading.Thread(
@@ -98,7 +100,9 @@ class RecoveryRun:
             self._thread.join(timeout_s)
 
     def begin_anew(self) -> None:
-        """Make new attempts, after a person has resolved the escalation."""
+        """Prepare new attempts, after a person has resolved the escalation, or for
+        :meth:`end_cleared`. Call it before :meth:`start`.
+        """
         attempt = self.journal.result.attempt + 1
         self.journal.note(f"{_ANEW}.{attempt}", {"first_attempt": attempt})
         self.journal.update(
@@ -151,6 +155,7 @@ class RecoveryRun:
         while True:
             try:
                 if self._resumed:
+                    # Write nothing if another instance has taken over meanwhile.
                     with suppress(Superseded):  # `_recover` records that as the recovery's end
                         self.context.check()
                 self._recover()
@@ -245,7 +250,9 @@ class RecoveryRun:
             self._begin_attempt(attempt + 1)
 
     def _is_retry_needless(self, result: StrategyResult) -> bool:
-        """Whether a failed attempt would be repeated, but the failure has cleared meanwhile."""
+        """Whether a failed attempt would be repeated, but the failure has cleared meanwhile. The
+        strategy can insist on the retry with ``must_finish`` or ``healing``.
+        """
         if not self.context.cleared or not result.again:
             return False
         return not (self._must_finish or result.healing)
@@ -337,6 +344,7 @@ class RecoveryRun:
         except HandedOver, Superseded, Unrecorded:
             raise
         except NotAnAgent:
+            # The strategy repairs single agents, and this failure is about another component.
             return StrategyResult(
                 success=False, message=self.context.failure.description, again=False
             )
