@@ -3,6 +3,11 @@
 The accumulator holds the heads of recent agents, not their states. :meth:`ChangeAccumulator.take`
 receives the records, and :meth:`ChangeAccumulator.harvest` returns what to commit. The only I/O is
 to look up older agents and checkpoints.
+
+An agent's *life entry* is its record in the index with its kind, status, labels and wait. The
+*lists* are the index's sorted ids by stage, label or due time, and the *pages* locate its records.
+A *note* is a request in an event: for a checkpoint, or for a change of the life entry. To *mark* an
+agent is to give it a checkpoint. Keys that begin with "!" are not the ids of agents.
 """
 
 from __future__ import annotations
@@ -205,7 +210,7 @@ class ChangeAccumulator:
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of the records since the last harvest."""
+        """Bytes of the admitted records, parts and dead letters since the last harvest."""
         return self._pending.size_bytes
 
     @property
@@ -225,8 +230,9 @@ class ChangeAccumulator:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether something takes effect only with the next commit: a checkpoint, a deletion, a
-        due time, a dead letter, complete lists, or the position of a parked partition.
+        """Whether something waits for the next commit: a checkpoint, a deletion or restore, a
+        policy, a due time, a dead letter, the lists, or the position of a parked partition. Even a
+        few events are then committed soon.
         """
         if self.committed_offset < self.awaited_offset:
             return True
@@ -340,6 +346,7 @@ class ChangeAccumulator:
         The checkpoint of an agent on an ``isolated`` node is postponed by another interval.
         """
         if self.index.older is not None:
+            # Raises if the pages are damaged. The takeover after that error rebuilds them.
             self.index.older.check()
         self.lives.adopt_proposed(self.next_offset)
         self.waits.adopt(self.lives, self.next_offset)
@@ -372,6 +379,7 @@ class ChangeAccumulator:
         """
         unswept = list(islice(self._unswept, _SWEEP_AGENTS))
         self._is_swept = not unswept
+        # `peek` finds no entry of a loaded agent, because `_load` has freed it.
         keys = [key for key in unswept if key not in self._agents]
         own_policies = self.index.peek(POLICY_KEY, keys)
         entries = self.index.peek(b"", keys)
@@ -401,7 +409,11 @@ class ChangeAccumulator:
             self._pending.agents.append(agent)
 
     def harvest(self, now_ms: int = 0) -> Batch:
-        """Return all pending changes, and begin the next batch."""
+        """Return all pending changes, and begin the next batch.
+
+        ``now_ms`` (since 1970) begins the checkpoint interval of each agent that has just had its
+        first change since its last checkpoint. It is also the time of the dead letters.
+        """
         pending = self._pending
         position = replace(self._position)
         self._pending = _Pending(position.next_offset)
@@ -530,7 +542,7 @@ class ChangeAccumulator:
                 self._change_policy(self._agent_for(change), policy_change)
             elif change.patch:
                 self._take_checkpoint_note(self._agent_for(change), change)
-            elif change.agent_id != READERS:
+            elif change.agent_id != READERS:  # the barriers of reads belong to no agent
                 headers = header_pairs(message)
                 if note := dict(headers).get(LIFE_HEADER):
                     has_due_time = self.lives.take_note(self._agent_for(change).head, change, note)
@@ -614,6 +626,7 @@ class ChangeAccumulator:
         return agent
 
     def _watch_own_policy(self, key: bytes) -> None:
+        """Begin to inspect patches, if the agent's own policy makes checkpoints by them."""
         if self.index.get(POLICY_KEY, key):
             self._watches_patches |= self._schedule.policy(key).looks_at_changes
 
@@ -633,10 +646,11 @@ class ChangeAccumulator:
         patch = change.patch if change.kind in PATCHING else b""
         large = decode_large(patch, offset)
         if large is None and is_in_parts(patch):
-            patch = NO_PATCH
+            patch = NO_PATCH  # an invalid reference to parts, which changes no state
         visible_patch = patch if large is None else large.summary
         self.lives.take(before, agent.head, change, visible_patch)
         if large is not None and before.owned and may_hide_wait(large.summary):
+            # Before 0.10.0, a summary did not show a new wait. None means: read it from the state.
             self.lives.set_wait(agent.key, None)
         if change.kind in RESETTING:
             self._take_reset(agent, change, patch, offset)
@@ -662,6 +676,7 @@ class ChangeAccumulator:
         """Move the agent's own policy into the record of its deletion."""
         own_policy = self.index.get(POLICY_KEY, agent.key)
         if change.patch == KEEPS and (earlier := self._last_deletion(agent)) is not None:
+            # A deletion directly after another one inherits the policy that the first has kept.
             own_policy = earlier.returning_policy(agent.head.version - 1, own_policy)
         if (marker := deletion_mark(agent.head, change, own_policy)) is not None:
             agent.mark(marker)
@@ -683,6 +698,7 @@ class ChangeAccumulator:
             self._set_policy(agent, deletion.returning_policy(agent.head.version, own_policy))
 
     def _last_deletion(self, agent: Tracked) -> Deletion | None:
+        """The agent's last deletion without erasure, from memory or else from the index."""
         if agent.deletion is not None or is_inbox(agent.key):
             return agent.deletion
         (value,) = self.index.peek(DELETION_KEYS[DELETED], [agent.key])
@@ -705,6 +721,7 @@ class ChangeAccumulator:
             self._set_dirty(agent)  # the next harvest schedules its checkpoint again
 
     def _take_checkpoint_note(self, agent: Tracked, change: StateChange) -> None:
+        """Add the checkpoint that a record asks for to the next commit, or its deletion."""
         note = read_note(change)
         head = agent.head
         if note is None or not head.exists:

@@ -135,6 +135,7 @@ class Commit:
         plans = self._plan([changed for changed in agents if not changed.in_parts])
         store = self._store
         store.begin()
+        # A rebuild from events could outlast the transaction, which is now open.
         self._planner.may_rebuild = False
         self._write_snapshots(plans)
         plans += [self._write_large(changed) for changed in agents if changed.in_parts]
@@ -277,6 +278,9 @@ class Commit:
         store.put_rows(self._batch.rows, is_complete=self._batch.is_complete)
 
     def _write_checkpoints(self, plans: list[SnapshotPlan]) -> None:
+        """Write the agents' checkpoints. The record of an agent's deletion has the form of a
+        checkpoint, and is also copied to the index for look-ups.
+        """
         for plan in plans:
             for mark in plan.changed.marks:
                 key = checkpoint_key(mark.agent_id, mark.checkpoint_id)
@@ -291,6 +295,7 @@ class Commit:
         return (*plan.kept, *(self._pointer(snapshot) for snapshot in plan.new))
 
     def _pointer(self, snapshot: Snapshot) -> Pointer:
+        """The pointer to a new snapshot. Its offset is known only once its record is settled."""
         name = snapshot.snapshot_id
         return Pointer(
             offset=self._offsets[name],

@@ -343,6 +343,8 @@ class Compactor:
         if partition is not None:
             partition.check_next()  # a batch that the client cannot read is left out
             if error.code() in OUT_OF_RANGE:
+                # The log may have been truncated or replaced: compare it with the position in the
+                # index again.
                 self._readers.points.guard.doubt_position(partition.number)
                 self._pool.submit(self._readers.check_position, partition.number)
         if error.code() in MISSING:
@@ -389,7 +391,11 @@ class Compactor:
             self._log_progress()
 
     def _switch_consumers(self, now: float) -> None:
-        """While there is nothing to read, the watch fetches in place of the group's consumer."""
+        """While there is nothing to read, the watch fetches in place of the group's consumer.
+
+        That consumer is paused only once the watch is ready. It resumes, with a seek in each
+        partition, as soon as the ends to watch change.
+        """
         quiet_s = round_trips_of(self._config).patience_s(QUIET_S, _QUIET_TRIPS)
         ends = self._idle_ends() if now - self._active_s > quiet_s else {}
         if ends != self._watch.ends:
@@ -507,6 +513,7 @@ class Compactor:
         log.warning("lost: events%s", [tp.partition for tp in lost])
 
     def _remove(self, topic_partitions: Iterable[TopicPartition]) -> list[PartitionTask]:
+        """Stop reading partitions, and return their tasks, which the caller must close or drop."""
         removed = []
         for number in (tp.partition for tp in topic_partitions):
             self._reading.discard(number)
@@ -537,7 +544,9 @@ class Compactor:
         return elapsed_s >= _RESTING_LAG_S or not self._is_resting()
 
     def _is_resting(self) -> bool:
-        """Whether every partition is read and committed up to its last known end."""
+        """Whether every partition is read and committed up to its last known end. The lag is then
+        updated less often.
+        """
         ends = self._lag.ends
         return all(
             number in ends

@@ -47,7 +47,11 @@ class Lag:
             log.debug("end offsets of events not updated: %s", error)
 
     def stalled(self, next_offsets: Mapping[int, int | None]) -> list[int]:
-        """Partitions behind their end that have not advanced for ten calls in a row."""
+        """Partitions behind their end that have not advanced for ten calls in a row.
+
+        The compactor calls this about once a second, and seeks in these partitions to restart their
+        fetching. The count of a returned partition begins again.
+        """
         stalled = []
         earlier = self._standstills
         self._standstills = {}

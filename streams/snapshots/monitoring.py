@@ -15,6 +15,7 @@ from headwater.process.endpoint import MetricFamily, counter, gauge, loop_proble
 from .compactor import Compactor, PartitionStats
 
 _MOST_ENDS = 3600
+"""Limits memory while a partition does not commit. Later ends are not recorded meanwhile."""
 _COUNTERS = {
     "events": "Events that were committed to snapshots.",
     "commits": "Transactions that were committed.",
@@ -84,6 +85,7 @@ class CompactorMetrics:
 
     def conditions(self) -> list[Condition] | None:
         """The conditions that hold, or None if there is none but a backlog's age is still unknown.
+        An empty list lets an open alert end, and None does not.
 
         One thread must call this regularly, since it also measures the backlogs.
         """

@@ -1,4 +1,7 @@
-"""Compacts the tail of a backup without Kafka, so that a restore has snapshots of all of it."""
+"""Compacts the tail of a backup without Kafka, so that a restore has snapshots of all of it.
+
+The *tail* is the backup's events after the compactor's last position.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +33,9 @@ from .strategy import Outweigh
 
 _CACHE_BYTES = 128 << 20
 _DERIVED = (SLEEPER_KEY, *DELETION_KEYS.values())
+"""The prefixes of index keys that a backup omits. The first takeover after a restore derives their
+records again.
+"""
 
 
 def offline_settings(node_id: str, cache_bytes: int) -> CommitSettings:

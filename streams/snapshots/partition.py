@@ -1,4 +1,9 @@
-"""One partition of events in one instance: takeover, commits, retries and release."""
+"""One partition of events in one instance: takeover, commits, retries and release.
+
+A *takeover* fences the partition's former compactor, and reads what it has committed. The *tail* is
+the events that are not committed yet, which readers must fold themselves. A *parked* partition has
+stopped at an event that cannot be read.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +47,7 @@ LONGEST_S = 18.0
 """The longest time that a short tail waits for its slot, however many partitions are busy."""
 _SLOT_SPACING_S = 0.9
 """At most this, because detectors judge the duration of commits only if 5 s have five of them."""
-# A tail, the events that are not committed yet, is long once it reaches either of these.
+# A tail is long once it reaches either of these.
 _TAIL_EVENTS = 500
 _TAIL_BYTES = 256 << 10
 _BACKLOG_EVENTS = 1000
@@ -67,7 +72,9 @@ class Timing:
     """The pace of a partition's commits and retries, in seconds."""
 
     commit_s: float | None = None
-    """The longest time between commits. If None: `SHORT_S` or `LONG_S`, by what is pending."""
+    """The time between commits, without ``backlog_s``. If None: `SHORT_S` or `LONG_S`, by what is
+    pending, and up to `LONGEST_S` while a short tail waits for its slot.
+    """
     backlog_s: float = 4.75
     """Added to the time between commits while a partition is behind the end of its log. Fewer
     commits then write fewer snapshots.
@@ -120,7 +127,9 @@ class CommitSlots:
         self._last = -math.inf
 
     def reserve(self, earliest: float) -> float:
-        """Reserve the next free slot from ``earliest`` on, which is at most `LONG_S` from now."""
+        """Reserve the next free slot from ``earliest`` on. ``earliest`` is at most `LONG_S` from
+        now, and the slot at most ``longest_s``: if none is free by then, the spacing is given up.
+        """
         latest = earliest + self.longest_s - LONG_S
         slot = max(earliest, min(self._last + _SLOT_SPACING_S, latest))
         self._last = max(self._last, slot)
@@ -167,7 +176,9 @@ class PartitionTask:
         self._commit: Future[Counts] | None = None
         self._commit_s = SHORT_S if timing.commit_s is None else timing.commit_s
         self._due = 0.0
-        """The earliest time for the next commit; while WAITING, for the next takeover."""
+        """The earliest time for the next commit, unless a limit on memory forces one sooner; while
+        WAITING, for the next takeover.
+        """
         self._commit_began = 0.0
         self._short_tail_due: float | None = None
         """When a short tail is committed; None while nothing is pending."""
@@ -292,7 +303,9 @@ class PartitionTask:
         )
 
     def drop(self) -> Future[None]:
-        """Release the partition without a commit, because another instance has it already."""
+        """Release the partition without a further commit: another instance has it already, or this
+        process's clock may be wrong.
+        """
         loading, commit = self._loading, self._commit
         self.phase = Phase.CLOSED
         return self._pool.submit(self._finish, loading, commit, None)
@@ -482,6 +495,7 @@ class PartitionTask:
 
 
 def _close_after(commit: Future[Counts] | None, store: SnapshotStore) -> None:
+    """Close a store once the commit that is still using it has ended."""
     if commit is not None:
         wait([commit])
     store.close()

@@ -1,4 +1,9 @@
-"""Plans the snapshots of a commit: for each agent a full one, an increment, or a merge."""
+"""Plans the snapshots of a commit: for each agent a full one, an increment, or a merge.
+
+A *chain* is a full snapshot and its increments. A *segment* has the patches for one increment. A
+*reset* is a DELETE or RESTORE record, which begins a new chain. An *ending* is the snapshots that
+complete the former chain, so that its last versions stay readable without their events.
+"""
 
 from __future__ import annotations
 
@@ -121,7 +126,7 @@ class SnapshotDraft:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The largest payloads of full snapshots and of increments, in bytes.
+    """The largest payloads of full snapshots and of merged increments, in bytes.
 
     A commit may leave versions without a snapshot, to be read from their events, only if its batch
     spans at most ``span_ms``.
@@ -211,6 +216,7 @@ class Planner:
         No index entry refers to these snapshots. Readers find them by their keys.
         """
         reset = changed.reset
+        # Large patches are still in parts here only if they could not be joined; see `gap`.
         if reset is None or changed.in_parts:
             return None
         new: list[Snapshot] = []
@@ -329,8 +335,8 @@ class Planner:
         """The snapshots of the versions between the old chain and a new ``full`` snapshot. They end
         the old chain, or form a chain from the empty state if there is no old one.
 
-        They are left out if they are large compared with the state. Those versions can be read from
-        their events, which retention keeps for a day, and longer for checkpoints.
+        They are left out if they are large compared with the state, and the batch's events are
+        enough to read those versions. Retention keeps events for a day, and longer for checkpoints.
         """
         chain, segments = draft.chain, draft.segments
         has_versions_between = segments[0].head.version > chain.version + 1 or len(segments) > 1
@@ -374,7 +380,9 @@ class Planner:
         return self._plan_increments(draft, merge=0).new
 
     def _final_state(self, draft: SnapshotDraft) -> tuple[FoldedAgent, bool]:
-        """The agent at the end of the batch, and whether it was rebuilt from its events."""
+        """The agent at the end of the batch, and for the statistics, whether it had to be rebuilt
+        from its events.
+        """
         changed, chain, target = draft.changed, draft.chain, draft.segments[-1]
         try:
             agent = self._reader.read_verified(changed.head.agent_id, chain)
@@ -520,7 +528,9 @@ def _is_one_value(patch: bytes) -> bool:
 
 
 def _with_changes(segments: Sequence[ChainSegment], version: int) -> list[ChainSegment]:
-    """The segments that change the version."""
+    """The segments that change the version, beginning at ``version``. The others have only records
+    such as claims, and need no increment.
+    """
     changing = []
     for segment in segments:
         if segment.head.version != version:

@@ -107,4 +107,5 @@ class CommitReader:
         return replace(changed, reset=reset, segments=segments, in_parts=False)
 
     def _read_parts(self, agent_id: str, offsets: Sequence[int]) -> Mapping[int, bytes]:
+        """Read parts by their offsets. ``agent_id`` only completes the signature `ReadEvents`."""
         return self._store.fetch_events(offsets)

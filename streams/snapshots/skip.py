@@ -66,7 +66,8 @@ def skip_records(
     reason: str,
     decided_by: str,
 ) -> None:
-    """Make all readers skip ``records``, which are in order of offsets, from now on.
+    """Make all readers skip ``records`` from now on. There must be at least one, and they must be
+    in order of offsets.
 
     Raises :class:`Conflict` if a compactor has already processed the first of them.
     """

@@ -2,6 +2,11 @@
 
 The compactor's logic depends on :class:`SnapshotStore` only, and is tested with one in memory.
 :class:`KafkaStore` is the implementation with Kafka.
+
+The index has *pages*, which locate each agent's records, and *lists* of ids. A *root* record
+locates both. The *position* is the offset in events up to which the index is current. Its *anchor*
+names the last event read and the end of the snapshots, by which a later check detects a truncated
+or replaced topic.
 """
 
 from __future__ import annotations
@@ -140,7 +145,7 @@ class SnapshotStore(Protocol):
         """Wait until everything so far is written."""
 
     def put_index(self, key: bytes, value: bytes | None) -> None:
-        """Write to the index."""
+        """Write to the index. The position must be a transaction's last record there."""
 
     def put_rows(self, changes: Rows, *, is_complete: bool) -> None:
         """Change the lists, with the next position."""
@@ -305,7 +310,9 @@ class _NewestRecords:
 
 
 def _review_of(rows: Iterable[bytes]) -> WaitReview:
-    """A review of the unfinished hosted agents among these rows of the lists."""
+    """A review of the unfinished hosted agents among these rows of the lists. It adds the waits
+    that compactors before 0.10.0 did not record.
+    """
     return WaitReview(key_in(row) for row in rows if row.startswith(_UNFINISHED))
 
 
@@ -381,6 +388,9 @@ class KafkaStore:
             return self._rebuild(self._read_index(first, until))
 
     def _recheck_position(self) -> None:
+        """Raise if events or snapshots no longer match the committed position. Of earlier checks,
+        only a shared one for this takeover counts.
+        """
         self._readers.doubt_position(self._partition)
         self._check(self._partition)
 
@@ -413,7 +423,8 @@ class KafkaStore:
     def _continue_pages(self, tail: _NewestRecords) -> Committed:
         """Continue the existing pages and lists from ``tail``, the records since their root.
 
-        Raises `KeyError` if a record is missing or may be outdated.
+        Raises `KeyError` if a record is missing or may be outdated, and :class:`UndecodableRecord`.
+        The takeover then rebuilds the pages and lists.
         """
         values = tail.values
         if tail.pointer is None and any(map(is_paged, values)):
@@ -567,6 +578,7 @@ class KafkaStore:
 
     def commit(self) -> None:
         """Commit the transaction."""
+        # Raises if a topic was replaced: the offsets in this transaction would then be wrong.
         self._readers.points.guard.check(now=True)
         self._writer.commit()
         self._older.lists = self._pages.lists

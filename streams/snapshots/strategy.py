@@ -118,6 +118,7 @@ class Outweigh:
         self, chain: Sequence[Pointer], new_bytes: int, changed_fields: Sequence[int]
     ) -> Decision:
         """What to write next."""
+        # `RECORD_BYTES` is the approximate size of a snapshot's record without its payload.
         sizes = [pointer.size + RECORD_BYTES for pointer in chain]
         full_size, increment_sizes = sizes[0], sizes[1:]
         new_size = new_bytes + RECORD_BYTES

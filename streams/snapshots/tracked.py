@@ -1,4 +1,8 @@
-"""Agents between commits: heads, chains and pending patches, and the batch for a commit."""
+"""Agents between commits: heads, chains and pending patches, and the batch for a commit.
+
+A *harvest* moves all pending changes into a `Batch`. A *mark* is a checkpoint. A *reset* is a
+DELETE or RESTORE record, after which the agent's snapshots begin a new chain.
+"""
 
 from __future__ import annotations
 
@@ -136,13 +140,16 @@ class Tracked(MovingHead):
                 repeated.append(earlier)
         if not erases:
             reset = replace(reset, before=before, repeated=repeated, between=between)
+        # `in_parts` stays set, because the segments before the reset may have large patches.
         in_parts = self.in_parts
         self._clear_pending()
         self.in_parts = in_parts
         self.reset = reset
 
     def mark(self, checkpoint: Checkpoint) -> None:
-        """Add a checkpoint to the next commit."""
+        """Add a checkpoint to the next commit. A ``deleted`` one records the removal of a
+        checkpoint or the deletion of the agent, and so does not count as the last checkpoint.
+        """
         self.marks.append(checkpoint)
         if not checkpoint.deleted:
             self.marked_version = checkpoint.version
@@ -235,7 +242,7 @@ class ChangedAgent:
     """The checkpoints to write."""
     marked_version: int = 0
     marked_at: int = 0
-    """The version and time of the last checkpoint, for the index entry."""
+    """``marked_version`` and ``marked_at`` are as in `Tracked`, for the index entry."""
     prev: bytes | None = None
     """The chain hash before the last record, if that record is a claim."""
     in_parts: bool = False

@@ -2,7 +2,9 @@
 DATA_INCONSISTENCY.
 
 A *round* takes up to 500 agents of one partition. It verifies their snapshots, replays their events
-and compares the results, checks their changes of status, and verifies some copies on nodes.
+and compares the results, checks their changes of status, and verifies some *copies*: the states
+that nodes hold in memory, as owners or replicas. The *scope* has this instance's partitions and the
+open failures.
 
 The thread alternates between these tasks:
 
@@ -309,6 +311,8 @@ class StateAuditor:
             raise
         self._passed.agents(partition).difference_update(ids)
         portion = self._cursors.portion
+        # These index records belong to no commit of the compactor, or have damaged or removed life
+        # entries. They are checked now, without waiting for the sweep.
         if portion.has_strays or portion.doubtful:
             with _isolating_errors(events_component(partition)):
                 self.derived.check(portion, self.scope, is_last=False)
@@ -386,6 +390,7 @@ class StateAuditor:
             return
         self._offset_check_due_s = now_s + min(OFFSET_CHECK_S, len(partitions) * _LEAST_REST_S)
         passed, cursors = self._passed, self._cursors
+        # Taken first, because `check_offsets` forgets the agents of the partitions that it doubts.
         had_agents = {partition for partition in partitions if passed.agents(partition)}
         doubted = passed.check_offsets(partitions, now_s, has_compactor=self.scope.has_compactor)
         cursors.sweep_first(doubted & had_agents)
@@ -404,7 +409,9 @@ class StateAuditor:
         return next_round
 
     def _corrupt_agents_in(self, partition: int) -> set[str]:
-        """The agents of a partition with an open corruption that is not about their snapshots."""
+        """The agents of a partition with an open corruption that is not about their snapshots.
+        :meth:`_recheck` follows up on the ones that are.
+        """
         ids = self.scope.agents_with_failures(FailureType.STATE_CORRUPTION, about_snapshots=False)
         return {agent_id for agent_id in ids if self._recovery.partition_of(agent_id) == partition}
 
@@ -481,6 +488,9 @@ class StateAuditor:
     ) -> list[str]:
         """Verify agents, and return the ones that fail. The replays of the ones that pass are added
         to ``replayed``, so that the check of transitions need not repeat them.
+
+        An agent that is not found does not fail. Damaged records are reported for the whole
+        partition, and the agents that were not reached then do not fail either.
         """
         failing = []
         replays = {agent_id: ReplayResult() for agent_id in ids}
@@ -607,7 +617,7 @@ class StateAuditor:
         self._recheck_copies(scope, verifier)
 
     def _check_owner(self, event: FailureEvent) -> None:
-        """Check whether a failed client still owns agents."""
+        """Mark a client's failure as over if it no longer owns any of the agents that it had."""
         incarnation = bytes.fromhex(event.context["incarnation"])
         if not owned_heads(self._recovery, event.context["owned"], incarnation):
             self._ended_ids[dedup_key(event)] = {event.failure_id}
@@ -706,6 +716,7 @@ class StateAuditor:
         self._ended_ids.pop(key, None)
 
     def _mark_correct(self, agent_id: str, subject: str) -> None:
+        """End an agent's failures with this subject, such as "snapshots" or one of its copies."""
         for failure_type in (FailureType.STATE_CORRUPTION, FailureType.DATA_INCONSISTENCY):
             self._end(DedupKey(failure_type, agent_component(agent_id), subject))
 

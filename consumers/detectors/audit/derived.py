@@ -3,6 +3,11 @@ routes, checkpoints and the backup.
 
 A problem is reported once later checks have confirmed it. The context of the failure has
 everything that such a check needs, so any instance can find out that the failure has ended.
+
+A *life entry* is an agent's record in the index with its kind, status, labels and wait. *Pages*
+locate the index's records, and *lists* have its ids by stage, label or due time. A *portion* is the
+range of the index that one round of the audit has read. A failure's *mark* is the part of its id
+that tells it from earlier failures of the same subject.
 """
 
 from __future__ import annotations
@@ -252,6 +257,9 @@ class DerivedAudit:
     def is_confirming(self, partition: int) -> bool:
         """Whether the sweep of a partition has found a problem so recently that it may not have
         been reported yet: within twice the time that its confirmation takes.
+
+        The sweep's position is not saved meanwhile, so that a successor would find the problem
+        again.
         """
         for key, suspicion in self._suspicions.items():
             is_from_sweep = key.subject in (LIFE, INDEX, ROUTES)
@@ -324,6 +332,7 @@ class DerivedAudit:
         index = recovery.near.topic("index")
         start, end = contexts[0]["range"]
         first, _ = index.range(partition)
+        # The range of the original finding, as far as the partition still has it.
         portion = read_portion(index, partition, max(start, first), min(end, view.end))
         by_subject = self._check_portion(view, portion, scope, is_last=subject == INDEX).by_subject
         return [by_subject[subject]] if subject in by_subject else []

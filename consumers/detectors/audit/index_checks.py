@@ -1,5 +1,9 @@
 """Compares what the compactor derives with its sources: life entries with heads and states, and
 pages, lists and routes with the entries. A problem is a sentence without any agent's content.
+
+A *life entry* is an agent's record in the index with its kind, status, labels and wait. *Pages*
+locate each key's newest record. *Lists* have a *row* for each agent with some stage, label, wait or
+due time. A *sleeping* agent waits without an owner or a route, so its wake depends on the index.
 """
 
 from __future__ import annotations
@@ -123,8 +127,11 @@ class IndexView:
         return agents
 
     def life_problems(self, agents: Collection[AgentIndexRecords]) -> dict[bytes, str]:
-        """What is wrong with life entries, by the agent's key. An entry that agrees with the rest
-        of the index is also compared with its agent's state, which is recovered for that.
+        """What is wrong with life entries, by the agent's key.
+
+        An entry that agrees with the rest of the index is also compared with its agent's state,
+        which is recovered for that. This waits until the partition's entries are complete: after an
+        upgrade, they may lack what only ``routes`` had.
         """
         problems = {agent.key: _entry_problem(agent) for agent in agents}
         to_recover = {
@@ -155,7 +162,7 @@ class IndexView:
         agent_of_row = {row: agent.head.agent_id for agent in agents for row in agent.rows}
         for row in self._lists.lacking(agent_of_row):
             if row.startswith(WAITING) and not self._lists.has_waits:
-                continue
+                continue  # a compactor before 0.10.0 did not list waits
             what = "the due time" if row.startswith(DUE) else "a row"
             yield f"the lists lack {what} of agent {agent_of_row[row]}"
         for agent in agents:
@@ -285,6 +292,9 @@ def route_problems(
 
 
 def _is_unrouted(life: LifeEntry, route: Route | None) -> bool:
+    """Whether an agent should run, but has no route that offers it to a node. An agent that is
+    being deleted or cancelled does not count.
+    """
     should_run = life.needs_route and life.status == RouteStatus.RUNNING
     if not should_run or life.deletion or life.cancel:
         return False

@@ -1,4 +1,8 @@
-"""Chooses the agents of the audit's rounds, from a few records of the index at a time."""
+"""Chooses the agents of the audit's rounds, from a few records of the index at a time.
+
+A *round* verifies the agents of one portion of an index partition. A *sweep* is a series of rounds
+that covers the whole partition.
+"""
 
 from __future__ import annotations
 
@@ -199,7 +203,9 @@ class IndexCursors:
         return {p: self._changed_offsets.get(p, 0) for p in partitions if p not in self._unchanged}
 
     def next_changed(self, partitions: Collection[int]) -> AuditRound:
-        """The next of these partitions, and its agents that have changed since its last round."""
+        """The next of these partitions, and the first agents that have changed since its last
+        round. Changes before its last `RECORDS_A_ROUND` offsets are skipped.
+        """
         partition = _next_after(self._last_changed_partition, partitions)
         self._last_changed_partition = partition
         self.portion = IndexPortion(partition)
@@ -289,6 +295,9 @@ class IndexCursors:
 
 
 def _is_full_due(last: SweepPosition) -> bool:
+    """Whether the sweep after ``last`` must be a full one. A time far in the future counts like an
+    old one.
+    """
     return last.has_gaps or abs(wall_ms() - last.covered_at) > _FULL_MS
 
 

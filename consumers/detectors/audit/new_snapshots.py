@@ -52,7 +52,9 @@ class NewSnapshotChecker:
         """The time that is left for checks. It grows by `_TIME_SHARE` of the time between them."""
         self._checked_s = time.monotonic()
         self.grown: set[int] = set()
-        """Partitions that had new records. The caller removes them."""
+        """Partitions that had new records, so their index has changes to audit. The caller removes
+        them.
+        """
         self.checked = 0
         self.skipped = 0
 

@@ -24,7 +24,9 @@ class ReplayResult:
     """
     statuses: list[StatusChange] = field(default_factory=list)
     restored_at: int = 0
-    """The version at which the state was last replaced."""
+    """The version at which the state was last replaced or deleted, or at which the replay last
+    began. Changes of status up to this version are not reported.
+    """
     error: str = ""
     """Why the replay ended early."""
     _sequence: int = 0
@@ -41,6 +43,7 @@ class ReplayResult:
         self._sequence = head.sequence
         if step.outcome in (BEGINS, BEGINS_AGAIN):
             self.restored_at = max(self.restored_at, head.version)
+        # Only an admitted record advances the sequence, so this skips the refused ones.
         if change is None or not has_advanced:
             return
         if change.kind in ("RESTORE", "DELETE"):

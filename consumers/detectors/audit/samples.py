@@ -110,6 +110,7 @@ def check_backup(recovery: Recovery, partition: int, segment: str = "") -> Backu
             if archive.manifest().created_at != topics_created_at(recovery.undecided):
                 raise ConfigError("this is the backup of other topics; check HEADWATER_BACKUP")
             chain = archive.chain(partition)
+            # The pin is the backup's own record in Kafka of the offsets up to which it has copied.
             if end_of(chain).snapshots < pin.snapshots:
                 return BackupSample(segment="", problem="segments are missing")
             candidates = [name for name in chain if not segment or name.key == segment]

@@ -70,7 +70,11 @@ def fetch_changes(
 def _check_positions(
     recovery: AuditRecovery, survey: OffsetSurvey, partitions: Iterable[int]
 ) -> None:
-    """Renew the checks of the compactor's positions together, so that no round has to."""
+    """Renew the checks of the compactor's positions together, so that no round has to.
+
+    Such a check compares the position in the index with the logs, to detect a truncated or replaced
+    topic. A partition that does not pass here is checked alone at its next use.
+    """
     checked_s = recovery.guard.positions_checked_s
     oldest_valid_s = suspended_clock() - _POSITION_CHECK_AGE_S
     unchecked = [p for p in partitions if checked_s.get(p, -math.inf) < oldest_valid_s]

@@ -81,11 +81,15 @@ class VerifiedAgents:
         return self._partitions[partition].ranges is not None
 
     def is_unchanged(self, partition: int) -> bool:
-        """Whether a partition had the same offsets at the last two checks."""
+        """Whether a small partition had the same offsets at the last two checks. The rounds of
+        changes then need not read it again.
+        """
         return self._partitions[partition].is_unchanged
 
     def is_unused(self, partition: int) -> bool:
-        """Whether a partition has had neither an event nor a snapshot."""
+        """Whether a partition had neither an event nor a snapshot up to the last check. The audit
+        then need not sweep or sample it.
+        """
         ranges = self._partitions[partition].ranges
         return ranges is not None and ranges.in_snapshots == ranges.in_events == _NEVER_WRITTEN
 

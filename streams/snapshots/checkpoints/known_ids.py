@@ -1,4 +1,8 @@
-"""The ids of a partition's checkpoints, so that a note that was stored twice counts once."""
+"""The ids of a partition's checkpoints, so that a note that was stored twice counts once.
+
+A *note* is an event's request for a checkpoint. It is in a CHECKPOINT record, which is part of the
+agent's chain, or in a BARRIER, which is not.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,8 @@ class NotedCheckpoints:
         key = hash(checkpoint_key(change.agent_id, checkpoint_id))
         if key in self._added:
             return False
-        is_repaired = agent.listed is not None and not agent.marked_at  # its entry has no time
+        # An index entry that a repair has written lacks the time, so any note may be a repeat.
+        is_repaired = agent.listed is not None and not agent.marked_at
         may_be_repeat = change.created_at <= agent.marked_at or is_repaired
         # Only barriers need this check, because the chain refuses a repeated CHECKPOINT record.
         if change.kind == "BARRIER" and may_be_repeat:
@@ -52,4 +57,4 @@ class NotedCheckpoints:
             self._added = {
                 hash(checkpoint_key(mark.agent_id, mark.checkpoint_id)) for mark in marks
             }
-            self._stored = None
+            self._stored = None  # it may lack the ids that were just dropped, so it is read again

@@ -92,7 +92,9 @@ class CheckpointSchedule:
         return policy
 
     def changed(self, key: bytes, last_ms: int, own: bytes | None = None) -> None:
-        """Note that an agent has changed since its last checkpoint at ``last_ms``."""
+        """Schedule the checkpoint of a changed agent for one interval after ``last_ms``. An agent
+        that is scheduled already keeps its time.
+        """
         if key in self._waiting:
             return
         interval_ms = self.policy(key, own).interval_ms

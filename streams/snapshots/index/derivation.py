@@ -28,7 +28,9 @@ UNREADABLE = AgentFacts(exists=True)
 
 
 def facts_of(head: Head, marked_version: int, own_policy: bytes) -> AgentFacts:
-    """The facts of an agent whose last checkpoint is at ``marked_version``."""
+    """What an agent's rows in the lists depend on, besides its life entry. Its last checkpoint is
+    at ``marked_version``.
+    """
     return AgentFacts(
         exists=head.exists,
         is_owned=head.owned,
@@ -40,8 +42,9 @@ def facts_of(head: Head, marked_version: int, own_policy: bytes) -> AgentFacts:
 def rebuilt(index: Mapping[bytes, bytes], partitions: int) -> tuple[Rows, dict[bytes, bytes]]:
     """Return all rows of the lists, and the index records to write with them.
 
-    The records wake each agent that has had a record or a message since it fell asleep. They also
-    mark each lost life entry, so that the reconciler derives it again.
+    The records wake each agent that has had a record or a message since it fell asleep, and link
+    each other sleeping agent to its inbox, whose next message wakes it. They also mark each lost
+    life entry, so that the reconciler derives it again.
     """
     rows: Rows = {}
     records: dict[bytes, bytes] = {}

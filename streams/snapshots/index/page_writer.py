@@ -1,4 +1,10 @@
-"""Writes the pages and lists of an index partition, within the compactor's transactions."""
+"""Writes the pages and lists of an index partition, within the compactor's transactions.
+
+*Pages* map the hashes of keys to the offsets of their newest records. *Lists* are sorted ids of
+agents by stage, label or due time. Both consist of *rows*, in a few sorted *runs* of growing size,
+newest first. The *root* is the record that locates all runs. Readers scan the records after it, so
+a new root keeps their look-ups short.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +72,9 @@ class PageWriter:
         self._first_run: bytes | None = None
         """The rows of the first run, so that the next root need not read them. None if unknown."""
         self.unsettled = 0
-        """How many records were sent, and not noted yet."""
+        """How many records were sent, and not noted yet. The caller adds one for each record that
+        it will pass to :meth:`note_written`.
+        """
 
     def note_written(self, key: bytes, value: bytes | None, offset: int) -> None:
         """Note that a record was written at ``offset``."""
@@ -89,7 +97,8 @@ class PageWriter:
         """Write a commit's changes of the lists, or a new root if one is due. Call this after the
         commit's other records.
 
-        Returns whether a root was written. Raises :class:`PagesOutdated`.
+        Returns whether a root was written, after which the pages have all records of the commit.
+        Raises :class:`PagesOutdated`.
         """
         changes, self._changes = self._changes, {}
         if changes:
@@ -184,6 +193,7 @@ class PageWriter:
 
 
 def _read_run(output: PageOutput, run: PageRun) -> bytes:
+    """The rows of a run. Raises :class:`PagesOutdated` if some of its pages are gone."""
     rows = b"".join(output.read_pages(run.offsets)) if run.rows else b""
     if index_pages.count_rows(rows) != run.rows:
         raise PagesOutdated

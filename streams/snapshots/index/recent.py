@@ -1,4 +1,8 @@
-"""The records of an index partition that its compactor has in memory."""
+"""The records of an index partition that its compactor has in memory.
+
+All other records are found through the *pages*, a directory in the partition that is current up to
+its last *root* record. An agent is therefore evicted only once a root covers its changes.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +86,9 @@ class RecentIndex:
         self._used.update(new)
 
     def get(self, prefix: bytes, agent: bytes) -> bytes:
-        """The value of one of an agent's records; empty if it has none."""
+        """The value of one of an agent's records; empty if it has none. The agent's entry, which
+        has no ``prefix``, is also empty after :meth:`take_entry`.
+        """
         if agent not in self._agents:
             self.load([agent])
         return self._values.get(prefix + agent, b"")
@@ -157,7 +163,9 @@ class RecentIndex:
         return evicted
 
     def _fitting(self, kept: int) -> int:
-        """How many of the loaded agents take as much memory as ``kept`` usual ones."""
+        """How many of the loaded agents take as much memory as ``kept`` usual ones; at most
+        ``kept``.
+        """
         # Keys count twice, because an agent's id is also in its head.
         text_bytes = 2 * sum(map(len, self._values)) + sum(map(len, self._values.values()))
         agent_bytes = _OBJECTS_BYTES + text_bytes // max(len(self._agents), 1)

@@ -135,6 +135,7 @@ def entry_at(
             f"agent {agent_id!r}: events after its last snapshot were deleted, and one of "
             "them may have been a claim"
         )
+    # The head is still that of a snapshot, and the agent has an owner.
     if head.record == NO_RECORD and head.nonce is not None:
         head = _with_owner(head, events)
     return IndexEntry(head, snapshot_hash, pointers, prev=prev)
@@ -154,6 +155,7 @@ def _newest_chain(agent_id: str, snapshots: Mapping[int, Snapshot]) -> _Verified
         if best.head.version == newest_version:
             break
         base = snapshots[offset]
+        # A held snapshot is a checkpoint's own copy of a state, and begins no chain.
         if base.kind == INCREMENTAL or is_held_key(base.snapshot_id.encode()):
             continue
         with suppress(*VERIFICATION_ERRORS):  # an older chain may lead to the same version

@@ -1,4 +1,7 @@
-"""Adds to life entries the waits that compactors before 0.10.0 did not record."""
+"""Adds to life entries the waits that compactors before 0.10.0 did not record.
+
+A *wait* names the messages that an agent waits for. The index lists agents by these names.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +54,7 @@ class WaitReview:
             elif isinstance(result.error, RetryableError):
                 raise result.error
             else:
+                # The state is unreadable, so its wait is stored as unknown, at once.
                 self._reviewed.append(_ReviewedWait(key, names=None, version=0, next_offset=0))
         del self.unread[-_AT_ONCE:]
 
@@ -80,7 +84,7 @@ class WaitReview:
         return not self.unread and not self._reviewed
 
     def harvest(self) -> list[bytes]:
-        """The agents that were reviewed since the last call."""
+        """The agents that were adopted since the last call, whose waits the next commit lists."""
         self.is_harvested = self._is_finished
         adopted, self._adopted = self._adopted, []
         return adopted

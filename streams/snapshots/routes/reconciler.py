@@ -3,6 +3,11 @@ log.
 
 One thread compares life entries with ``routes``, which requires no agent's state. Only if an agent
 differs or owes a duty does a worker read its state, and run the same code as a caller would.
+
+An *act* is a record in the log that starts, stops, cancels, labels, finishes, restores or deletes
+an agent. The compactor folds an agent's acts into its *life entry* in the index. A *duty* is work
+that remains after an act, such as starting children. The *caller* is the process that wrote the
+act; it normally writes the route and does the duties itself.
 """
 
 from __future__ import annotations
@@ -136,7 +141,7 @@ class Reconciler:
         self._accumulators: Mapping[int, ChangeAccumulator] = {}
         read_timeout = min(config.read_timeout, _READ_TIMEOUT)
         self._readers = ReaderPool(config.with_(read_timeout=read_timeout), clients.SCANS)
-        self._readers.kept = 1
+        self._readers.kept = 1  # one reader stays connected while idle
         self._topic = RoutesTopic(self._readers)
         self._cursors: list[RoutesCursor] = []
         self._recorded = RecordedRoutes()
@@ -185,8 +190,8 @@ class Reconciler:
         return sum(1 for suspect in list(self._suspects.values()) if suspect.attempts)
 
     def problem(self) -> str:
-        """The error of the rounds, or of the attempts for one agent, if they have been failing for
-        a minute. Otherwise empty.
+        """The error of the rounds, if they have been failing for a minute. Or else the error of the
+        last attempt for an agent that has been a suspect for that long. Otherwise empty.
         """
         now_s = time.monotonic()
         suspects = list(self._suspects.values())
@@ -317,6 +322,9 @@ class Reconciler:
 
     @property
     def _is_doubted(self) -> bool:
+        """Whether a read has shown that what was read of ``routes`` no longer holds, as when the
+        topic was replaced. Nothing is compared until it has been read again.
+        """
         return any(cursor.is_doubted for cursor in self._cursors)
 
     @property
@@ -382,6 +390,7 @@ class Reconciler:
         route = decoded(Route, message)
         if route is None and message.value() is not None:
             return  # undecodable, and not a tombstone
+        # A derived record only repeats the log. Any other may hold an act that the log lacks.
         is_derived = DERIVED in dict(raw_headers(message) or ())
         self._recorded.take(key, route, is_derived=is_derived, at=message.timestamp()[1])
         # During the first read, most records are of agents that a later tombstone removes.
@@ -390,7 +399,9 @@ class Reconciler:
             self._add_suspect(agent_id, partition, now_s)
 
     def _complete_lists(self) -> None:
-        """Declare a partition's lists complete once none of its agents is unchecked."""
+        """Declare a partition's lists complete once none of its agents is unchecked. Its life
+        entries then have all acts that only ``routes`` had, so readers may rely on the lists.
+        """
         for number, agents in (self._unchecked or {}).items():
             if not agents and (accumulator := self._accumulators.get(number)) is not None:
                 accumulator.is_complete = True

@@ -1,4 +1,8 @@
-"""Removes from ``routes`` what no process needs there: labels, and routes of finished agents."""
+"""Removes from ``routes`` what no process needs there: labels, and routes of finished agents.
+
+Such a record is *spare*: the agent's life entry in the index has the same facts, and every node
+reads ``routes`` whole.
+"""
 
 from __future__ import annotations
 
