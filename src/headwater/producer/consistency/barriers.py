@@ -79,6 +79,7 @@ class Barriers:
                     raise barrier.error
                 topic = self._context.config.topic("events")
                 guard = self._context.recovery.guard
+                # An offset below an earlier barrier's makes the guard check for a recreated topic.
                 guard.saw_ends(self._ends, topic, {partition: barrier.offset})
                 results[partition] = barrier
                 del too_early[partition]
@@ -116,7 +117,11 @@ class Barriers:
             return newest
 
     def since(self, partition: int, moment_s: float) -> Barrier | None:
-        """The oldest remembered barrier that was sent at this moment or later, and acknowledged."""
+        """The oldest remembered barrier that was sent at this moment or later, and acknowledged.
+
+        It follows every record that was acknowledged before the moment, so a causal read can use it
+        instead of appending another.
+        """
         for barrier in reversed(self._acknowledged(partition)):
             if barrier.sent_s >= moment_s:
                 return barrier

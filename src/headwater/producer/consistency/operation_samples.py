@@ -52,7 +52,9 @@ class OperationRecorder:
         version: int,
         may_lack: int | None = None,
     ) -> None:
-        """Send the record of an operation that has just completed."""
+        """Send the record of an operation that has just completed. ``may_lack`` is the number of
+        versions by which a read may lag behind the newest one at its start.
+        """
         operation = ClientOperation(
             agent_id=begun.agent_id,
             kind=operation_type,
@@ -84,10 +86,12 @@ class BegunOperation:
         self._recorder = recorder
         self.agent_id = agent_id
         self.offset = offset
+        """The operations that are recorded below this offset completed before this one began."""
         self.begun_us = _now_us()
 
     def read(self, level: Level, version: int, staleness: timedelta | int | None = None) -> None:
         """Record that a read returned this version, with the ``staleness`` that it reported."""
+        # An int counts versions. A staleness in time is not recorded.
         may_lack = staleness if isinstance(staleness, int) else None
         self._recorder.record(self, OperationKind.READ, level, version, may_lack)
 

@@ -58,6 +58,7 @@ class AttemptEncoder:
         return InFlightRecords(self._lease, _NO_GENERATION).add(digest, head.version + 1), value
 
     def _new_encoder(self, epoch: int) -> Encoder:
+        # The incarnation's first bytes stay, so that rivals can tell which connection has written.
         unique = secrets.token_bytes(INCARNATION_BYTES - CONNECTION_BYTES)
         return Encoder(
             agent_id=self._who.agent_id,
@@ -105,6 +106,7 @@ class Appender(FollowedAgent):
         """Send a record that extends the head. After one of Headwater's errors it was not sent."""
         context = self._context
         if self.head.deleted and record_type in PATCHING:
+            # The id is used again, so a stalled sender must not add to the deleted agent's inbox.
             context.inboxes.renew(self.head)
         patch = in_one_record(context, self._agent_id, patch, block=True)
         self._check_open()
@@ -125,7 +127,8 @@ class Appender(FollowedAgent):
     def raise_version(self, patch: bytes, count: int) -> None:
         """Send a change and then empty ones, ``count`` in all, each extending the one before.
 
-        They are not noted in ``sent``: only a later read shows how many were admitted.
+        This moves an inbox that has lost records past the ids that its agent has seen. The records
+        are not noted in ``sent``: only a later read shows how many were admitted.
         """
         head = self.head
         key = self._agent_id.encode()
@@ -222,7 +225,9 @@ class Appender(FollowedAgent):
         super().recover(until)
 
     def load(self, found: Recovered) -> None:
-        """Continue from a recovery, and queue behind the losers that it has read."""
+        """Continue from a recovery, and queue behind the connections whose refused records it has
+        read.
+        """
         self.rivals.load(still_waiting(found._losers, found.head))
         super().load(found)
 

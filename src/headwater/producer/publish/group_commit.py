@@ -26,7 +26,9 @@ from headwater.producer.publish.rival_queue import RivalQueue
 Start = Callable[[Callable[[], None]], object]
 """Calls a function on another thread."""
 Lead = Callable[[Callable[[], None]], None]
-"""Calls a function as the leader. Does nothing if there is a leader already, or rivals write."""
+"""Calls a function as the leader. Does nothing if the write is done, or if it would have to wait:
+for another leader, after a failed attempt, or for a rival that comes first.
+"""
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.005, 0.25
 _STEP_S = 0.05
@@ -73,7 +75,9 @@ def _wait_before_attempt(failures: int, contest: Contest | None) -> None:
 
 
 def _is_late(deadline_s: float, timeout_s: float, contest: Contest | None) -> bool:
-    """Whether a write's time is up. It is not while the queue of its rivals moves."""
+    """Whether a write's time is up. With rivals, ``timeout_s`` must also have passed since the
+    writer last lost a race or waited in their queue.
+    """
     now_s = time.monotonic()
     if now_s < deadline_s:
         return False

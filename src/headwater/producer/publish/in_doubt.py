@@ -17,7 +17,9 @@ from headwater.producer.publish.pending import PendingRecord, Settled
 from headwater.producer.sessions.context import Context
 
 CLAIMS_IN_A_ROW = 3
-"""How often a call claims an agent again. Under load, the lease can lapse during a claim, too."""
+"""Under load, the lease can lapse during a claim, too. A session renews its claim up to this many
+times in one call, and :func:`attempts_within_lease` allows at least this many attempts.
+"""
 
 
 def claim_again(claimer: Claimer, who: Claimant, epoch: int, tried: list[ClaimAttempt]) -> Claim:
@@ -27,7 +29,7 @@ def claim_again(claimer: Claimer, who: Claimant, epoch: int, tried: list[ClaimAt
     ``tried`` collects all attempts since the session's last known claim. An attempt whose
     acknowledgement was lost may have arrived after all, and the next one then needs a higher epoch.
     """
-    claimer.doubt_leaders()
+    claimer.doubt_leaders()  # a late or missing acknowledgement may be due to a new leader
     while True:
         claim = claimer.attempt(who, epoch + 1, tried)
         head = claim.recovered.head
@@ -48,6 +50,7 @@ def has_deleted(context: Context, claim: Claim, sent: PendingRecord) -> bool:
     recovery = context.recovery
     claimed = claim.recovered
     deadline_s = time.monotonic() + context.config.read_timeout.total_seconds()
+    # The read goes up to a barrier, since an isolated broker may lack the DELETE.
     with recovery.reaching(context.inboxes.true_ends([claimed.partition], deadline_s)):
         deletion = recovery.deletions.last(claimed.agent_id)
     if deletion is None:
@@ -58,8 +61,8 @@ def has_deleted(context: Context, claim: Claim, sent: PendingRecord) -> bool:
 def attempts_within_lease(agent_id: str, what: str, patience_s: float) -> Iterator[None]:
     """Yield once for each attempt at a write that must be repeated if the lease lapses meanwhile.
 
-    It raises only after both ``CLAIMS_IN_A_ROW`` attempts and ``patience_s``, so that one long
-    pause of the process does not use up the attempts.
+    The caller leaves the loop once it succeeds. This raises only after both ``CLAIMS_IN_A_ROW``
+    attempts and ``patience_s``, so that one long pause of the process does not use up the attempts.
     """
     deadline_s = time.monotonic() + patience_s
     for _ in range(CLAIMS_IN_A_ROW):

@@ -13,7 +13,7 @@ from headwater.state.patch import decode_patch
 
 LONGEST_S = 600.0
 """The longest time from the first part of a change to the record that names its parts. Retention
-keeps parts for longer than this; parts that are named later may have been deleted.
+deletes older parts sooner or later, so parts that took longer are written again.
 """
 _TRIES = 3
 _PARTS_AT_ONCE = 8
@@ -35,6 +35,7 @@ def in_one_record(context: Context, agent_id: str, patch: bytes, block: bool) ->
     if len(patch) > MAX_PATCH_BYTES:
         where = heaviest_change(decode_patch(patch))
         raise TooLarge(f"agent {agent_id!r}: a change", len(patch), MAX_PATCH_BYTES, where)
+    # Retention keeps parts for one step of an erasure at most, which may be less than `LONGEST_S`.
     erase_step_s = context.config.erase_step_ms / 1000
     longest_s = min(LONGEST_S, erase_step_s / 2)
     for _ in range(_TRIES):

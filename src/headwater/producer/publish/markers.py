@@ -118,6 +118,9 @@ def send_policy(
 def queue_policy(context: Context, agent_id: str, policy: bytes) -> Sent:
     """:func:`send_policy` for encoded settings, without waiting for the acknowledgement: the note
     shares the request of the agent's next change.
+
+    It is for a new agent, and so does not read and repeat earlier settings. A failure is not
+    raised: the result has an ``offset`` once the note is stored.
     """
     names = tuple(json.loads(policy))
     sent = Sent(agent_id, PolicyChange(policy, names))
@@ -166,6 +169,7 @@ def _send_once(context: Context, batch: list[Sent], timeout_s: float) -> None:
     deadline_s = time.monotonic() + timeout_s
     while not all(_try_to_queue(context, sent) for sent in batch) and time.monotonic() < deadline_s:
         # The send buffer is full of earlier changes, or a quota holds the note back.
+        # This wait only flushes the producer, which makes room.
         context.publisher.wait(lambda: False, _RETRY_S)
         pause(_RETRY_S)
     left_s = max(0.0, deadline_s - time.monotonic())
@@ -198,6 +202,7 @@ def _try_to_queue(context: Context, sent: Sent, *, block: bool = False) -> bool:
 
 
 def _record_of(lease: Lease, sent: Sent) -> bytes:
+    """Encode a part as a PART record, and a note as a BARRIER whose patch holds the note."""
     note = sent.note
     if isinstance(note, bytes):
         return outside_record(lease, sent.agent_id, RecordType.PART, note)

@@ -20,9 +20,13 @@ class Delivery(Enum):
     """What a delivery report says of one record."""
 
     SENT = "sent"
+    """There is no report yet."""
     ACKNOWLEDGED = "acknowledged"
+    """Stored while the lease held, so no other process's claim precedes it."""
     UNPROVEN = "acknowledged, but not within the owner's lease"
+    """Stored, but readers may refuse it. Also used if the partition has lost earlier records."""
     FAILED = "not acknowledged"
+    """The report has an error. The record may be in the log nevertheless."""
 
 
 # A member of an enum takes several times as long to look up as a global.
@@ -38,11 +42,7 @@ class Receipt:
 
 
 class PendingRecord:
-    """One record that was sent. The producer calls it with the delivery report.
-
-    ``settled``: it is in the log; ``dropped``: it never will be. ``awaited``: its ``caller`` waits
-    for that, or has ``abandoned`` the wait.
-    """
+    """One record that was sent. The producer calls it with the delivery report."""
 
     __slots__ = (
         "abandoned", "awaited", "caller", "checkpoint_id", "delivery", "dropped", "error", "flight",
@@ -58,17 +58,30 @@ class PendingRecord:
         caller: Caller | None = None,
     ) -> None:
         self.flight = flight
+        """The records that were sent under the same claim, among which it is settled in order."""
         self.hash = chain_hash
+        """The hash of the agent's head if readers admit the record."""
         self.version = version
+        """The agent's version after an owner's record. A checkpoint does not raise it."""
         self.delivery = _SENT
+        # settled: readers admit the record. dropped: they never will. With neither, it is unknown.
+        # awaited: its caller has begun to wait for that outcome, which it does not at WEAK.
+        # abandoned: that wait has ended without the outcome, so any caller's flush may report it.
         self.settled = self.dropped = self.awaited = self.abandoned = False
         self.checkpoint_id = checkpoint_id
+        """Set only for the record of an owner's checkpoint."""
         self.caller = caller
+        """The thread or task that made the change."""
         self.receipts: tuple[Receipt, ...] = ()
+        """One for each `OutcomeReport` that includes the record."""
         self.offset = -1
+        """Negative until the record is acknowledged."""
         self.report: Message | None = None
+        """The message of the delivery report, unless that report has an ``error``."""
         self.error: KafkaError | None = None
         self.notify: Callable[[], object] | None = None
+        """Called when the record gets its outcome, and when a delivery report or `stop` ends the
+        wait for it. That may happen on any thread, and more than once."""
 
     @property
     def reported(self) -> bool:
@@ -76,12 +89,14 @@ class PendingRecord:
         return any(receipt.delivered for receipt in self.receipts)
 
     def reported_to(self, caller: Caller) -> bool:
-        """Whether this one has."""
+        """Whether ``caller`` has learned its outcome after a doubt."""
         return any(receipt.delivered and receipt.caller is caller for receipt in self.receipts)
 
     @property
     def has_failed(self) -> bool:
-        """Whether its report has an error, and not merely no offset."""
+        """Whether its report has an error, and not merely no offset. An owner raises ``InDoubt``
+        for such a record; after a report without an offset, it reads the log instead.
+        """
         return self.delivery is Delivery.FAILED and self.error is not NO_OFFSET
 
     def wait_is_over(self) -> bool:
@@ -115,19 +130,11 @@ class Settled:
 
 
 class InFlightRecords:
-    """The unsettled records of one session, oldest first.
+    """A *flight*: the unsettled records that a session has sent under one claim.
 
     A record is *settled* once it and all before it were acknowledged while the lease held. At the
     first that was not, the flight is in *doubt*: what is behind it extends a record that may not
     be in the log, so that Kafka's acknowledgement of it says nothing.
-
-    ``interrupted`` is set while a record is handed to the producer and the session advances. It
-    stays set where an exception, which can come from a signal at any instruction, ends that early:
-    then it is not known whether the record was sent. ``sending`` is that record, also once it is
-    settled, since the session's state does not have it yet.
-
-    The log has reached ``start``. ``on_rewound`` is called with the offset of a record that is
-    acknowledged below what the log had reached, and with that.
     """
 
     __slots__ = (
@@ -153,16 +160,29 @@ class InFlightRecords:
         on_rewound: Callable[[int, int], None] | None = None,
     ) -> None:
         self._on_rewound = on_rewound
+        """Called with a record's offset and ``next_offset`` if the record is acknowledged below
+        that, which means that the partition has lost records."""
         self._lease = lease
         self._generation = generation
+        """The lease's generation in which the claim was made. Each expiry begins a new one."""
         self._lock = SafeLock()
         self.queue: deque[PendingRecord] = deque()
+        """The unsettled records, oldest first. Each extends the one before."""
         self.doubt: PendingRecord | None = None
+        """The first record whose report did not prove it, or whose wait ended early. While this is
+        set, the session settles the flight before it sends another record."""
         self.interrupted = interrupted
+        """Set while a record is handed to the producer and the session advances past it. It stays
+        set if an exception, which a signal can raise at any instruction, ends that early: the
+        record may then have been sent or not. It is also set once a new claim must decide."""
         self.sending: PendingRecord | None = None
+        """The record that is being handed over. After an interruption it stays, even once it is
+        settled, since the session's state does not have it yet."""
         self.frozen = False
+        """Whether acknowledgements no longer settle records, because a new claim or a release may
+        precede these records in the log. It is never cleared."""
         self.next_offset = start
-        """After the last record that was settled."""
+        """An offset that the log has reached: ``start``, then after the last settled record."""
 
     def add(
         self,
@@ -179,7 +199,7 @@ class InFlightRecords:
         return pending
 
     def withdraw(self) -> None:
-        """Forget the newest record, which was certainly not sent."""
+        """Forget the newest record: it was certainly not sent, or its transaction has ended."""
         self.queue.pop()
         self.interrupted, self.sending = False, None
 
@@ -190,7 +210,9 @@ class InFlightRecords:
             return all(p.delivery is not _SENT for p in self.queue)
 
     def calm(self) -> bool:
-        """Whether everything is settled; then there is no doubt any more."""
+        """Whether all records are settled and no send was interrupted, so that no new claim is
+        needed. Once all are settled, this clears ``doubt``.
+        """
         with self._lock:
             self._settle()
             if not self.queue:
@@ -198,8 +220,8 @@ class InFlightRecords:
             return not self.queue and not self.interrupted
 
     def freeze(self) -> tuple[PendingRecord, ...]:
-        """The records that are left. They stay so: an acknowledgement that comes from now on may
-        be of a record behind the claim by which the session settles them.
+        """Stop settling by acknowledgements, and return the unsettled records. A record that is
+        acknowledged from now on may be behind the new claim by which the session settles them.
         """
         with self._lock:
             self._settle()
@@ -214,7 +236,9 @@ class InFlightRecords:
         return [*found, self.sending] if self.sending and self.sending.settled else found
 
     def reopen(self, pending: PendingRecord) -> None:
-        """Readers refuse the newest record, though it was acknowledged."""
+        """Make the newest record unsettled again, and leave its outcome to a new claim. It was
+        acknowledged, but a STRONG change's read of the log did not find it in the chain.
+        """
         with self._lock:
             self.interrupted = self.frozen = True
             pending.settled = False

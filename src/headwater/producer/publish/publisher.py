@@ -145,7 +145,10 @@ class Publisher:
             self._busy.set()
 
     def audit(self, record: AuditRecord, on_report: Callable[[], object] = lambda: None) -> None:
-        """Send an audit record without waiting; if it is lost, that is only logged."""
+        """Send an audit record without waiting; if it is lost, that is only logged.
+
+        ``on_report`` is called at the delivery report, and never if the producer refuses it.
+        """
         report = partial(_log_audit_report, on_report)
         try:
             self._producer.produce(

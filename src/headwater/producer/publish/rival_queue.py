@@ -100,7 +100,7 @@ class RivalQueue:
 
     @property
     def is_contended(self) -> bool:
-        """Whether another connection comes first."""
+        """Whether another connection comes first, so that a write would have to wait for it."""
         return bool(self._queue and self._ahead())
 
     def wait_s(self) -> float:

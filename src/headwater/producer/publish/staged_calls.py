@@ -2,6 +2,7 @@
 
 See :mod:`headwater.concurrency.staged`. Most reads here have the same shape: in a batch, they try a
 shared read. If that gives no answer, they leave the batch and make the ordinary blocking call.
+Calls share a read only if its arguments are equal, so passing the partition groups them by it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ _AUDIT_S = 2.0
 def reading_recent_agent(recovery: Recovery, agent_id: str, until: int = 0) -> Staged[Recovered]:
     """Read an agent, if possible from the events that this process has followed.
 
-    The result may lack the newest records; see :meth:`Recovery.recover_recent`.
+    The result may lack the newest records, so the caller must follow the agent from there, or
+    write by compare-and-set. For ``until``, see :meth:`Recovery.recover_recent`.
     """
     if (yield from in_batch()):
         partition = recovery.partition_of(agent_id)
@@ -75,7 +77,9 @@ def _true_ends(context: Context, partitions: Sequence[int]) -> list[int]:
 
 
 def reading_life(recovery: Recovery, agent_id: str) -> Staged[tuple[Head, LifeEntry]]:
-    """Read an agent's head and the entry of its life, as :func:`read_head_and_life` does."""
+    """Read an agent's head and the entry of its life, as :func:`read_head_and_life` does. A *life*
+    is an id's versions since its last deletion.
+    """
     if (yield from in_batch()):
         partition = recovery.partition_of(agent_id)
         head_and_life = yield from shared(_read_lives, recovery, partition, item=agent_id)
@@ -122,14 +126,17 @@ def seeing_admitted(context: Context, agent_id: str, sent: PendingRecord | None)
 
 
 def asking_end(recovery: Recovery, agent_id: str) -> Staged[int | None]:
-    """The end of an agent's partition; see :meth:`Recovery.followed_ends`."""
+    """The end of an agent's partition, as its leader reports it. None if this process does not
+    follow the partition, or the leader has not answered.
+    """
     return shared(recovery.followed_ends, item=recovery.partition_of(agent_id))
 
 
 def reading_version(recovery: Recovery, agent_id: str) -> Staged[int]:
     """An agent's version at the end of the log.
 
-    0 if the agent does not exist, or exists only through a claim that may be undone.
+    0 if the agent does not exist, or exists only through a claim that may be undone: a claim that
+    was meant for a version before a DELETE revives the id, and its claimer deletes it again.
     """
     end = yield from asking_end(recovery, agent_id)
     head = None if end is None else glanced_head(recovery, agent_id, end)
@@ -188,6 +195,7 @@ def awaiting_report(context: Context, sent: PendingRecord) -> Staged[None]:
 def _await_all(
     publisher: Publisher, trips: RoundTrips, sent: Sequence[PendingRecord]
 ) -> Sequence[object]:
+    """Wait briefly for the records' reports. Returns one result for each, as `shared` requires."""
     unreported = list(sent)
 
     def are_reported() -> bool:

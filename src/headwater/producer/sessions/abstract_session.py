@@ -139,7 +139,9 @@ class AbstractSession(WorkingCopy, ABC):
             return await in_session_thread(call, *args)
 
     def _is_held_by_another_caller(self) -> bool:
-        """Whether another caller has the mutex, and so may be reading the log."""
+        """Whether another caller has the mutex. It may be reading the log, so its reader must not
+        be closed.
+        """
         holder = self._mutex.first()
         return holder is not None and holder.caller is not current_caller()
 
@@ -160,6 +162,9 @@ class AbstractSession(WorkingCopy, ABC):
     def _replacing(self, write: Callable[..., T], *args: Any) -> T:
         """With the mutex: call ``write``, which replaces the whole state. If that shifts the ids of
         messages, store the new shift in the inbox, where senders read it.
+
+        The *shift* is added to the stored ids that a program sees. It rises if the new state is
+        from another agent or life, so that the ids in that state match no message of this one.
         """
         old_shift = runtime_of(self._document).get(SHIFT)
         result = write(*args)
@@ -181,11 +186,12 @@ class AbstractSession(WorkingCopy, ABC):
         document["session_id"] = self.session_id
         document["request_id"] = self._who.request_id
         self._stamp_version(document["metadata"])
+        # Edits of objects within `state` are stored now, and so must not be reported as lost.
         self._watch.accept([getattr(state, name) for name in FIELDS])
         self._check_unknown_fields(state, document)
         keep_ledger(document, self._document)
         self._note_calls_followed(document["tool_contexts"])
-        if document["step"] < self._document["step"]:
+        if document["step"] < self._document["step"]:  # the effects of repeated steps are new ones
             LedgerEntries(document["tool_contexts"]).begin_round()
         self._take_runtime(document, keep_runtime, is_foreign=state.agent_id != self.agent_id)
         self._check_rules(document)
@@ -211,7 +217,9 @@ class AbstractSession(WorkingCopy, ABC):
         inherit_asked(document, given)
 
     def _check_unknown_fields(self, state: AgentState, document: Document) -> None:
-        """Refuse a new state that may drop unknown fields. Only a migration may drop them."""
+        """Refuse a new state that may drop unknown fields: stored fields of an object that its
+        class in this process does not declare. Only a migration may drop them.
+        """
         new_version = document["metadata"].get(STATE_VERSION, 1)
         old_version = self._document["metadata"].get(STATE_VERSION, 1)
         is_migration = new_version != old_version
@@ -367,20 +375,24 @@ class AbstractSession(WorkingCopy, ABC):
         return bool(self._unread_ids(topics))
 
     def _unread_ids(self, topics: Collection[str]) -> list[tuple[int, int]]:
-        """The id and the failed attempts of each message that can be taken.
+        """The stored id and the failed attempts of each message that can be taken. Empty
+        ``topics`` mean any.
 
         This does not wait for the brokers. When more has been read, the listeners of
         :meth:`_on_message` are called.
         """
+        # An inbox is void while its agent is deleted: what is left in it is not for a successor.
         stored = () if self._inbox.is_void else self._inbox.feed.arrived()
-        if stored is None:
+        if stored is None:  # the inbox has a terminal error, which `messages` raises
             stored = self._inbox.messages()
         cursor = self._reader.inbox._cursor()
         unread = cursor.select(stored, topics)
         return [(message.id, cursor.attempts.get(message.id, 0)) for message in unread]
 
     def _wake_request(self) -> WakeRequest:
-        """The newest wake request that has arrived. This does not wait for the brokers."""
+        """The newest request to run a step before the agent's wait is over, among those that have
+        arrived. This does not wait for the brokers.
+        """
         return self._inbox.feed.wake_request()
 
     def _on_message(self, notify: Callable[[], None]) -> Callable[[], object]:
@@ -395,7 +407,8 @@ class AbstractSession(WorkingCopy, ABC):
     def _count_failed_attempt(self, change: object, error: BaseException, block: bool) -> None:
         """If a change failed after it took messages, publish only their failed attempt.
 
-        Without ``block``, raises BufferError instead of publishing.
+        A message with too many failed attempts is *set aside*: it is not delivered again until an
+        operator asks for that. Without ``block``, raises BufferError instead of publishing.
         """
         taken = self._recorder.taken
         if not taken or not self._may_be_caused_by_message(error):
@@ -423,7 +436,10 @@ class AbstractSession(WorkingCopy, ABC):
             self._update_set_aside_mark()
 
     def _may_be_caused_by_message(self, error: BaseException) -> bool:
-        """False for cancellations, Headwater's retryable errors and errors with a retry time."""
+        """Whether ``error`` counts as a failed attempt of the messages that the block took.
+
+        False for cancellations, Headwater's retryable errors and errors with a retry time.
+        """
         if not isinstance(error, Exception) or isinstance(error, RetryableError):
             return False
         return retry_after_s(error, self._now_ms()) is None
@@ -455,7 +471,8 @@ class AbstractSession(WorkingCopy, ABC):
     def _start_children(self) -> None:
         """Start the children of the changes that count.
 
-        Each started batch is removed from the outbox, so that the next owner continues after it.
+        The state's *outbox* lists the children that are spawned, and may not be started yet. Each
+        started batch is removed from it, so that the next owner continues after that batch.
         """
         version, outbox = self._call_locked(self._settled_outbox)
         lives = self._context.lives
@@ -490,6 +507,7 @@ class AbstractSession(WorkingCopy, ABC):
         """
         try:
             self._make_ready()
+            # An entry that a retry of the child has replaced meanwhile stays in the outbox.
             cross_off(self._open_internal_draft()._recorder, unchanged(self._document, spawns))
             if (pending := self._publish(block=True)) is not None:
                 self._settle(pending, EVENTUAL)
@@ -518,7 +536,7 @@ class AbstractSession(WorkingCopy, ABC):
                 self._release()
         finally:
             self.release_soon()
-        self._watch.check_all()
+        self._watch.check_all()  # raises if a value from the state has an edit that is not stored
 
     async def _release_async(self) -> None:
         """:meth:`release` without blocking the event loop."""
@@ -551,7 +569,7 @@ class AbstractSession(WorkingCopy, ABC):
     @property
     @abstractmethod
     def _needs_settling(self) -> bool:
-        """Whether :meth:`_begin` would have to read the log, or refuse."""
+        """Whether :meth:`_begin` may have to read the log. A task then calls it on a thread."""
 
     @abstractmethod
     def _check_version(self, expected: int) -> None:

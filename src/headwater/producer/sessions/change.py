@@ -31,7 +31,7 @@ class Changeable(Protocol):
 
     @property
     def _needs_settling(self) -> bool:
-        """Whether :meth:`_begin` may block, or refuse."""
+        """Whether :meth:`_begin` may block, so that a task must call it on a thread."""
 
     def _check_version(self, expected: int) -> None:
         """Raise :class:`Conflict` unless the state is at this version."""
@@ -176,6 +176,7 @@ class Change:
         try:
             if not session._mutex.ask(self, caller):
                 await session._mutex.wait_async(self)
+            # The block probably takes messages, and `take` would load the inbox on the event loop.
             if session._inbox.is_expected:
                 await session._inbox.load_async()
             if self._expected_version is not None or session._needs_settling:

@@ -28,8 +28,8 @@ from headwater.state.runtime.spawns import Spawn
 
 
 class Lives(Protocol):
-    """Operations on the lives of agents. The lifecycle layer implements them, and a session cannot
-    import that layer.
+    """Operations on the lives of agents; a *life* is an id's versions between two deletions. The
+    lifecycle layer implements them, and a session cannot import that layer.
     """
 
     def start_children(self, parent: str, version: int, spawns: Mapping[str, Spawn]) -> None:

@@ -156,7 +156,9 @@ class SessionEditWatch:
         self._refuse(lost)
 
     def check_all(self) -> None:
-        """At the end of a step or a session, raise :class:`ChangeRejected` for any edit."""
+        """At the end of a step or a session, raise :class:`ChangeRejected` for an edit of any value
+        that the state has returned. The program's own values are not compared.
+        """
         if self.parts:
             edited = _edited_parts(self.parts.copy())
             self._prune(keep=edited)
@@ -267,7 +269,9 @@ def _contents(part: Any) -> list[Any]:
 
 @lru_cache(4096)
 def _lister_of(value_type: Any) -> Callable[[Any], list[Any]] | None:
-    """The function that lists the contents of a value of this type; None if it cannot be edited."""
+    """The function that lists the contents of a value of this type; None if such a value is not
+    watched. A tuple cannot be edited, but is listed because its items may be.
+    """
     if issubclass(value_type, Enum):
         return None
     if issubclass(value_type, dict):

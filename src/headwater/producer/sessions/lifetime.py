@@ -39,13 +39,15 @@ def own(
 ) -> Session:
     """Claim an agent once it is free, and return its session.
 
-    Raises :class:`AgentOwned` at once under the policy ``"refuse"``, and otherwise after
-    ``timeout_s``. ``"steal"`` first asks the owner's node to release the agent.
+    Raises :class:`AgentOwned` after ``timeout_s``. The policy ``"refuse"`` does not wait, but takes
+    over from another process that this connection has already seen stay silent for a lease.
+    ``"steal"`` first asks the owner's node to release the agent.
 
     A claim revives a deleted agent. If the agent was deleted after the version ``seen``, this
     raises :class:`AgentNotFound` instead, even if another agent has taken the id since. ``found``
     saves a read if the caller has just read the agent; the caller must not use it afterwards.
-    ``outlasts_step`` is as in ``AgentWait``.
+    With ``outlasts_step``, the wait continues even if the caller's step is abandoned, as a
+    cancellation or a deletion needs.
     """
 
     def refuse_deleted(head: Head) -> str:
@@ -60,7 +62,7 @@ def own(
         if policy == "refuse" and is_owned_here:
             raise owned_by(recovered.head, 'another session has it; claim="refuse"')
         if policy == "wait" and not outlasts_step:
-            refuse_own_claim(context.config, agent_id)
+            refuse_own_claim(context.config, agent_id)  # a step would wait for its own end
         if policy == "steal":
             _ask_to_steal(context, recovered)
     wait_s = 0.0 if policy == "refuse" else timeout_s
@@ -76,6 +78,7 @@ def own(
                 raise AgentOwned(f'{outcome.error}; claim="refuse"', outcome.error.epoch)
             raise outcome.error
         session = Session(context, who, outcome.claim)
+        # `refuse_deleted` sees only the head, and so misses a deletion whose id was used again.
         if seen is not None and session.version != seen:
             _check_not_deleted(session, seen)
         return session
@@ -111,7 +114,8 @@ def owning_in_batch(context: Context, who: Claimant, seen: int) -> Staged[Sessio
     """:func:`own` as a staged call, for an agent that is free.
 
     Returns None if it did not claim the agent. The call is then outside of any batch, so that it
-    may block in :func:`own`.
+    may block in :func:`own`. Raises :class:`AgentNotFound` if the agent that it claims has taken
+    the id after a deletion since the version ``seen``.
     """
     if not (yield from in_batch()):
         return None
@@ -181,7 +185,11 @@ def undo_claim(session: Session) -> None:
 
 
 def writing_deletion(session: Session, erase: bool, *, with_owner: bool = False) -> Staged[None]:
-    """With the mutex: end a session by a DELETE, and delete the agent's inbox."""
+    """With the mutex: end a session by a DELETE, and delete the agent's inbox.
+
+    ``with_owner`` says that the agent is deleted along with its parent, or the agent that it is
+    attached to. Unless it erases, the DELETE is marked so, and is undone together with theirs.
+    """
     context = session._context
     patch = ERASES if erase else KEEPS
     cursor = InboxCursor.of(runtime_of(session._document))
@@ -202,7 +210,7 @@ def writing_deletion(session: Session, erase: bool, *, with_owner: bool = False)
             session.agent_id, session.version, erase=erase, cursor=cursor
         )
     else:
-        session._check_blocked()
+        session._check_blocked()  # always raises, since `_finish` has ended the session
 
 
 def release_or_log(session: Session | UnclaimedSession) -> None:
@@ -266,4 +274,5 @@ def _is_idle(session: Session) -> bool:
     has_outcomes = session._context.outcomes.of_agent(session.agent_id)
     if not session._in_flight.calm() or has_outcomes:
         return False
+    # The ledger's notes are what the next attempt at the step needs to know; a release writes them.
     return not session._ledger_writer().lacks_notes()

@@ -65,7 +65,11 @@ class ObservedFields(MapView):
 
 
 def is_from_state(result: object, data: MapView) -> bool:
-    """Whether a result is a value of the state itself. Ask before the draft is written back."""
+    """Whether a result is a value of the state itself, and so needs no :func:`check_result`.
+
+    Ask before the draft is written back. That ends its *loans*, the objects that it shares with
+    the callback.
+    """
     return isinstance(result, MapView) or any(loan.value is result for loan in data._recorder.loans)
 
 
@@ -98,7 +102,7 @@ def _altered_by_object(result: Any, given: ObservedFields, data: MapView) -> lis
     The object stands for a field of the same class that the callback has looked up. Without such a
     field, it stands for the whole state if it has all of the state's fields.
     """
-    if isinstance(result, tuple | Enum):
+    if isinstance(result, tuple | Enum):  # a tuple is the documented way to return any result
         return []
     family = family_of(result.__class__)
     if family is None:

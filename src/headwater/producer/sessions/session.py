@@ -204,6 +204,7 @@ class Session(AbstractSession):
         try:
             crash_point("session.before_send")
             headers, report = self._causality.stamp(self._partition, pending)
+            # A step mark is a header that says when a step began, or how long the last one took.
             has_step_mark = self._step_marks.is_due
             if has_step_mark:
                 headers = [*(headers or ()), *self._step_marks.headers()]
@@ -328,9 +329,11 @@ class Session(AbstractSession):
             # Only the log can decide: the report has no offset, or the lease lapsed before it (a
             # broker's failover can cause that), or the doubt is about another record.
             self._settle_all()
+        # If a new claim has replaced the flight, its read of the log has decided the record.
         if level is STRONG and pending.flight is self._in_flight:
             self._check_blocked()
             self._verify_admitted(pending)
+        # This raises ChangesDropped, which also names any dropped WEAK changes.
         if pending.dropped:
             self._deliver(self._unreported.for_change(current_caller(), pending))
 
@@ -461,6 +464,7 @@ class Session(AbstractSession):
         """Continue from an admitted claim."""
         head = claim.recovered.head
         self._claim = claim
+        # The new claim may have dropped changes that wrote to the ledger of effects.
         self._effects.attempt.doubt_written()
         self._hash, self._sequence, self._version = head.hash, head.sequence, head.version
         self._encoder = self._context.claimer.encoder(self._who, claim.epoch, claim.nonce)
@@ -513,7 +517,9 @@ class Session(AbstractSession):
         return LedgerWriter(self, self._effects, self._context.outcomes, self._context.config)
 
     def _send_outcomes(self) -> None:
-        """With the mutex: send the outcomes of effects that the log lacks and the process knows."""
+        """With the mutex: send the outcomes of effects that the log lacks and the process knows,
+        and the ledger's missing notes: what the next attempt at this step needs to know.
+        """
         has_outcomes = self._context.outcomes.of_agent(self.agent_id)
         if not has_outcomes and not self._ledger_writer().lacks_notes():
             return
@@ -598,7 +604,8 @@ class Session(AbstractSession):
         """Replace the whole state by ``document``, except for the ledger of effects.
 
         This writes one RESTORE, which depends on no earlier record, and returns the size of its
-        patch in bytes. It also attaches the agents in ``attached``, each with its ``keep``.
+        patch in bytes. The agent's runtime entries stay too, except for those that a restore
+        rewinds. The agents in ``attached`` are attached as by ``state.attach(id, keep=value)``.
         """
         put = partial(self._put_locked, document, attached=attached)
         size_bytes: int = self._call_locked(self._replacing, put)
@@ -664,13 +671,17 @@ class Session(AbstractSession):
             raise self._rolled_back_error()
 
     def _extend(self, patch: bytes) -> tuple[PendingRecord, bytes]:
-        """Encode the record for ``patch``, and note it as in flight. The transaction sends it."""
+        """Encode the record for ``patch``, and note it as in flight. The transaction sends the
+        returned bytes, and passes the pending record to :meth:`_end_transaction`.
+        """
         self._prepare_retry()
         now_ms = self._context.event_time_ms()
         value = self._encoder.record("CHANGE", self._hash, self._sequence + 1, patch, now_ms)
         pending = self._in_flight.add(
             record_digest(value), self._version + 1, caller=current_caller()
         )
+        # It is no WEAK change, but no caller waits for it in this session either. So any flush may
+        # report it, if a new claim settles it before the transaction does.
         pending.awaited = pending.abandoned = True
         return pending, value
 
@@ -704,7 +715,7 @@ class Session(AbstractSession):
         if self._in_flight.frozen or pending not in self._in_flight.queue:
             return  # a new claim settles it
         if committed:
-            if self._hash != pending.hash:
+            if self._hash != pending.hash:  # unless an interrupted call has advanced it already
                 self._sequence += 1
                 self._version, self._hash = pending.version, pending.hash
             self._close_draft()
@@ -757,7 +768,7 @@ class Session(AbstractSession):
         try:
             for _ in in_doubt.attempts_within_lease(self.agent_id, what, self._patience_s):
                 if sent is None and self._cannot_send():
-                    break
+                    break  # `_end` then releases the agent in the background
                 claim = self._claim
                 pending, sent = sent, None  # a further attempt sends a new record
                 with contextlib.suppress(ChangesDropped):  # about this very record
@@ -792,6 +803,7 @@ class Session(AbstractSession):
     def _release_in_background(self) -> None:
         owned = [nonce for nonce in self._nonces() if nonce in self._context.claims]
         if owned:
+            # `late`: a claim that was sent to settle a doubt may not have reached the log yet.
             self._context.claims.give_up(self.agent_id, owned, late=bool(self._claim_attempts))
 
     def _invalidate(self, error: HeadwaterError) -> None:

@@ -57,7 +57,7 @@ class _SessionAppender(Appender):
         super().__init__(session._context, session._who, session._patience_s)
         # A weak reference, so that a session that is dropped stops following the log.
         self._session: UnclaimedSession = proxy(session)
-        super().adopt(session.recovered)
+        super().adopt(session.recovered)  # not `self.adopt`: the session has this state already
 
     def adopt(self, found: Recovered) -> None:
         self._session._begin_at(found)
@@ -86,7 +86,9 @@ class UnclaimedSession(AbstractSession):
         self._shows_newer = True
         """Whether a conflict has a copy of the state; a caller that only retries needs none."""
         self._may_follow_undoing = False
-        """Whether a failed undoing of a deletion may have filled the inbox since it was opened."""
+        """Whether a failed undoing of a deletion may have filled the inbox since the session was
+        opened. An undoing claims the id, and brings its messages back before it writes the RESTORE.
+        """
 
     @property
     def exists(self) -> bool:
@@ -202,7 +204,7 @@ class UnclaimedSession(AbstractSession):
     def _settle(self, pending: PendingRecord, level: Level) -> None:
         """Wait for the event's acknowledgement, and read the log through it."""
         try:
-            self._appender.outcome()
+            self._appender.outcome()  # also marks `pending`, from which `_deliver` raises below
         except (InDoubt, Unavailable) as error:
             # To the caller, Unavailable would mean that nothing was sent.
             self._unreported.abandon(pending, Hazard.REPETITION)
@@ -236,7 +238,7 @@ class UnclaimedSession(AbstractSession):
 
     @property
     def _needs_settling(self) -> bool:
-        """Whether :meth:`_begin` would refuse, or read the log first."""
+        """Whether the session has ended, or :meth:`_begin` would read the log first."""
         must_read_log = self._sent is not None or not self._appender.is_loaded
         return self._blocked is not None or must_read_log or self._agent.head.owned
 
@@ -263,7 +265,7 @@ class UnclaimedSession(AbstractSession):
         if (sent := self._sent) is not None:
             self._unreported.abandon(sent, Hazard.OVERWRITE)
             try:
-                self._appender.resolve()
+                self._appender.resolve()  # marks `sent`; a later report passes its outcome on
             except InDoubt as error:
                 raise Unavailable(
                     f"agent {self.agent_id!r}: the brokers do not answer, and an earlier change is "
@@ -343,7 +345,9 @@ class UnclaimedSession(AbstractSession):
         return self._agent.head.hash != before
 
     def _catch_up(self) -> None:
-        """Apply the records that have arrived. Unlike :meth:`refresh`, this costs no round trip."""
+        """Apply the records that have arrived. Unlike :meth:`refresh`, this appends no barrier, and
+        so usually costs no round trip. Raises what the beginning of a change would raise.
+        """
         with self._mutex():
             self._prepare()
             self._appender.read_arrived(block=True)
@@ -351,6 +355,7 @@ class UnclaimedSession(AbstractSession):
     def _take(self, change: StateChange, offset: int) -> None:
         """Apply the admitted record at ``offset``, which may be this session's own."""
         is_deletion = change.kind == "DELETE"
+        # The inbox is void while the agent is deleted, and is read anew once the id is used again.
         if is_deletion or self._inbox.is_void:
             self._inbox.begin_at(offset + 1, is_void=is_deletion)
         if self._is_draft_open and self._sent is not None and change.digest == self._sent.hash:
@@ -360,6 +365,7 @@ class UnclaimedSession(AbstractSession):
             return
         self._roll_back_draft()
         self._causality.recovered(self._partition, offset + 1)
+        # The record of a large change only names its parts, which are read here.
         change = self._context.recovery.joined(self._agent.head, change, offset)
         try:
             self._is_folding, self._edition = True, self._edition + 1
@@ -369,6 +375,7 @@ class UnclaimedSession(AbstractSession):
         if self._agent.document is not self._document:  # as after a RESTORE or a DELETE
             self._install(self._agent.document)
         elif change.kind in VERSIONED:
+            # The fold has edited the document in place, so what is cached of it is outdated.
             self._install(self._document, self._size_bytes + len(change.patch))
         self._note_if_revived(self._agent)
 
@@ -378,10 +385,12 @@ class UnclaimedSession(AbstractSession):
         self._inbox.begin_at(recovered.next_offset, is_void=recovered.head.deleted)
         self._install(recovered.agent.document)
         self._note_if_revived(recovered.agent)
-        self._is_folding = False
+        self._is_folding = False  # a signal's exception in `_take` may have left it set
 
     def _note_if_revived(self, agent: FoldedAgent) -> None:
-        """Note an agent that exists but has no change yet, as after a claim has revived it."""
+        """Note an agent that exists but has no change yet, as after a claim has revived it. The
+        state's session id shows that, since the first change sets it.
+        """
         self._may_follow_undoing = agent.head.exists and not agent.document["session_id"]
 
     # Errors.

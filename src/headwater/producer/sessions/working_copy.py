@@ -73,7 +73,8 @@ class _DraftProgress(NamedTuple):
 class WorkingCopy:
     """One agent's state in this process, changed by one draft at a time.
 
-    Only the holder of ``_mutex`` changes it. Any thread or task may read it.
+    Only the holder of ``_mutex`` changes it, except in a ``FreeAgent``, which belongs to one
+    transaction. Any thread or task may read it.
     """
 
     # CPython is slower at every attribute of an object that has over 30 in its dict.
@@ -172,10 +173,12 @@ class WorkingCopy:
         self._ends_step = False
         """Whether the sealed draft stores what follows the step."""
         self._origin: StepOrigin | None = None
+        """How the step began. A wait that it stores uses this to ignore earlier wake requests."""
         self._step_marks = StepMarks()
+        """When steps began and how long they took, for the headers of the next record."""
         self._provisional: tuple[str, ...] = ()
-        """The path of a field's entry that no later attempt begins from. See
-        `has_program_changes`.
+        """The path of an entry for streamed, unfinished output. No later attempt at the step begins
+        from it, so `has_program_changes` ignores its changes.
         """
         self._has_follow_up = False
         """Whether the last change left children to be started, or a mark to be removed."""
@@ -281,10 +284,13 @@ class WorkingCopy:
         recorder = self._recorder
         document = self._document
         # A draft that has operations, and neither gaps nor objects to compare, cannot be empty.
+        # A gap is an entry of the undo log without an operation in the patch. A loan is an object
+        # that the draft shares with the program, and whose edits show only by comparison.
         may_hide_edits = recorder.has_gaps or recorder._loans or self._watch.parts
         if (may_hide_edits or not recorder.undo) and not self._record_edits():
             return None
-        # Decided before Headwater's own operations are added below.
+        # A later attempt may begin from a change of the program, and then need not ask again for
+        # the calls before it. This is decided before Headwater's own operations are added below.
         follows_calls = self._ledger is not None and has_program_changes(
             recorder.ops, bool(recorder.taken), self._provisional
         )
@@ -316,7 +322,9 @@ class WorkingCopy:
         return patch
 
     def _pack_draft(self) -> bytes | None:
-        """Seal the draft for a transaction, and return its patch; None if it changes nothing."""
+        """Seal the draft for a transaction, and return its patch; None if it changes nothing. A
+        large patch is written in parts now, and the result then only names them.
+        """
         patch = self._seal()
         if patch is None:
             self._close_draft()
@@ -331,6 +339,7 @@ class WorkingCopy:
             self._parts_before_draft = {}
         if self._ends_step and self._effects is not None:
             self._ends_step = False
+            # The step will not be repeated, so its failed calls need not be remembered.
             self._effects.attempt.failures.end_step()
 
     def _roll_back_draft(self) -> None:
@@ -413,6 +422,7 @@ class WorkingCopy:
         if is_tracing():
             seal_traces(self._recorder)
         if NEXT in runtime:
+            # A hosted class's new outcome is held back while any of its effects is unknown.
             if self._effects is not None and self._effects.is_of_class:
                 hold_outcome(self._recorder)
             seal_next(self._recorder, self._ended_wait, self._origin, self._now_ms())
@@ -464,6 +474,7 @@ class WorkingCopy:
     def _copy_undisturbed(self, guard: object, part: Any, rewind: Rewind) -> Any:
         """A copy without the open draft; None if the document was changed meanwhile."""
         before = self._draft_progress()
+        # Folding needs the mutex. So if this reader has it, an exception has left the flag set.
         if self._is_folding and not self._mutex.is_held_by(guard):
             return None
         recorder = before.recorder
@@ -500,7 +511,9 @@ class WorkingCopy:
         return document
 
     def _peek_ledger(self) -> tuple[LedgerEntries, int]:
-        """The ledger and the state's step, without a wait or a copy."""
+        """The ledger and the state's step, without a wait or a copy. The step leaves out another
+        caller's unsealed draft.
+        """
         step = self._document["step"] if self._has_draft() else self._step
         return LedgerEntries({LEDGER: self._ledger or {}}), step
 
@@ -533,6 +546,7 @@ class WorkingCopy:
         if code_version is not None:
             with suppress(InvalidState):  # reported where states are upgraded
                 stored_version = version_of(self.agent_id, session_id, self._document["metadata"])
+                # A state has no version before its first change, and then gets that of the code.
                 self._state_version = stored_version or code_version
 
     def _has_room(self, size_bytes: int) -> bool:

@@ -27,6 +27,7 @@ class AsyncTransaction:
         self.transaction = transaction
         """The underlying synchronous transaction, for use on threads."""
         self._joining = asyncio.Lock()
+        """Lets one task at a time join a session: all ask for its mutex as the same holder."""
 
     @property
     def committed(self) -> bool | None:
@@ -53,6 +54,7 @@ class AsyncTransaction:
                 await target._reserve(self.transaction)
                 return await target._on_thread(self.transaction.change, target)
             finally:
+                # A cancellation may have come after the mutex was reserved, and before the join.
                 self.transaction._leave_unless_member(target)
 
     def version_of(self, agent_id: IdLike) -> int:
@@ -104,4 +106,5 @@ class AsyncTransaction:
             return
         self.abandon()
         if isinstance(error, Exception):
+            # On a thread, since it may read the agents again, and raise Conflict instead.
             await in_session_thread(self.transaction.__exit__, error_type, error, trace)

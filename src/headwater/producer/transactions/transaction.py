@@ -128,8 +128,9 @@ class FreeAgent(WorkingCopy):
         self._roll_back_draft()
 
     def _extend(self, patch: bytes) -> tuple[PendingRecord, bytes]:
-        """The record for a patch, which extends the agent's head."""
+        """The pending record and the bytes to send for a patch, which extends the agent's head."""
         if self._is_blank:
+            # The id is used again, so a stalled sender must not add to the deleted agent's inbox.
             self._context.inboxes.renew(self._head)
         encoder = AttemptEncoder(self._context.lease, self._who)
         return encoder.extend(self._head, "CHANGE", patch, self._context.event_time_ms())
@@ -266,6 +267,7 @@ class TransactionWriters:
         self.gaps = InputGaps()
         self._lock = SafeLock()
         self._mutexes: WeakValueDictionary[object, _CommitMutex] = WeakValueDictionary()
+        # With this, the process's readers abort a transaction that keeps them waiting for long.
         context.recovery.transactions.end = self.end
 
     def mutex_of(self, subject: object) -> _CommitMutex:
@@ -340,8 +342,8 @@ def transactional_prefix(config: Config, incarnation: bytes) -> str:
 
 
 def end_transaction(config: Config, name: str) -> None:
-    """Abort the transaction of an id, unless it is decided already. The id may be any client's.
-    Afterwards, the transaction's outcome is final.
+    """Abort the transaction of an id, unless it is decided already. Afterwards, its outcome is
+    final. The id may be any client's; for an id without the clients' prefix, this does nothing.
     """
     if name.startswith(CLIENT.transactional_id(config)):
         _open_writer(config, name).close()
@@ -404,12 +406,14 @@ class Transaction:
         self._context = context
         self._writers = writers
         self._upgrade = upgrade
+        """Opens an agent without a claim, which migrates its state; None without migrations."""
         self._timeout_s = context.config.send_timeout.total_seconds()
         self._members: dict[str, _JoinedAgent] = {}
         """By agent id, in the order in which the agents were added."""
         self._outputs: list[_Output] = []
         self._required_topics: set[str] = set()
-        """The output topics whose existence is checked before the Kafka transaction begins."""
+        """The output topics whose existence is checked before the Kafka transaction begins. Only
+        ``ctx.produce`` adds to it; :meth:`send` does not."""
         self._input: TransactionInput | None = None
         self._unchanged: list[Member] = []
         """The agents that were only read, or set to the values that they had."""
@@ -539,7 +543,7 @@ class Transaction:
         for member, _ in list(self._members.values())[:-1]:
             if isinstance(member, FreeAgent):
                 with suppress(AgentOwned, Unavailable):
-                    member._prepare_retry()
+                    member._prepare_retry()  # only for its Conflict; nothing is retried
 
     def abandon(self) -> None:
         """End the transaction before its commit, and take back all drafts."""
@@ -656,7 +660,7 @@ class Transaction:
 
     def _read_free_agent(self, agent_id: str, session_id: IdLike | None) -> FreeAgent:
         if self._upgrade is not None:
-            self._upgrade(agent_id).release()
+            self._upgrade(agent_id).release()  # opened only so that its migrations run
         recovered = self._context.recovery.recover_or_empty(agent_id)
         who = same_session(recovered)
         if session_id is not None:
@@ -746,6 +750,7 @@ class Transaction:
         """Write everything, without committing it. Returns whether all changes would count."""
         writer = named.writer
         self._sent = []
+        # By these headers, readers know to wait for the transaction's outcome, and can abort it.
         attempt_headers = [
             (HEADER, named.name.encode()),
             (ATTEMPT_HEADER, b"%d" % next(_attempt_numbers)),
@@ -787,6 +792,7 @@ class Transaction:
         self._sent.append(_SentEvent(member, partition, pending))
         headers = [*attempt_headers, *self._context.causality.headers(partition)]
         if member is not None:
+            # The mark of the step's timing stays due, since an abort may take this record back.
             headers += member._step_marks.headers()
         events = self._context.config.topic("events")
         store_offset = partial(setattr, pending, "offset")
@@ -810,6 +816,7 @@ class Transaction:
         value = outside_record(
             self._context.lease, name, RecordType.BARRIER, prev=genesis_hash(name)
         )
+        # The pending record only holds the offset, so it needs no generation of the lease.
         return InFlightRecords(self._context.lease, -1).add(record_digest(value), 0), value
 
     def _conclude(self, committed: bool) -> None:
