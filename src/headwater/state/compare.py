@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
@@ -69,9 +70,17 @@ def compare(
     ops = diff(old, new, ordered=False)
     # Sorted, because `diff` goes through a list from its end to its start.
     places = sorted((_loaded(place, types) for place in _places(old, ops)), key=_order)
-    return Difference(
-        before=before, after=after, places=tuple(places), changes=describe(ops, types)
-    )
+    changes = describe(ops, types)
+    if len(changes.new_messages) > 1:
+        of_messages = sorted((op for op in ops if list(op[1]) == ["messages"]), key=_position)
+        changes = replace(changes, new_messages=describe(of_messages, types).new_messages)
+    return Difference(before=before, after=after, places=tuple(places), changes=changes)
+
+
+def _position(op: Op) -> float:
+    """Where in the old list an operation of `diff` adds its items."""
+    code, _, *operands = op
+    return int(operands[0]) if code == SPLICE else math.inf
 
 
 class _Shift(NamedTuple):

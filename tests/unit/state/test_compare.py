@@ -72,3 +72,9 @@ def _at(value: Any, place: Place) -> Any:
     for step in place.path:
         value = value[step]
     return value
+
+
+def test_new_messages_are_in_the_order_of_the_new_state() -> None:
+    old = document(messages=["a", "b"])
+    new = document(messages=["x", "a", "y1", "y2", "b", "z1", "z2"])
+    assert compare(old, new).new_messages == ("x", "y1", "y2", "z1", "z2")
