@@ -457,7 +457,11 @@ def _recover_portion(
                 recovery.fold_tail(agent, read.tail, losers)
         except VERIFICATION_ERRORS:
             # A single recovery also tries a newer index entry, and the other layers.
-            yield _recover_alone(recovery.recover, agent_id)
+            alone = _recover_alone(recovery.recover_or_empty, agent_id)
+            if isinstance(alone, Failed) or alone.head.exists or missing_ok:
+                yield alone
+            elif asked_for:
+                yield not_found(agent_id)
             continue
         except HeadwaterError as error:
             yield Failed(agent_id=agent_id, error=error)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from headwater.config import Config
-from headwater.errors import AgentNotFound, Unavailable
+from headwater.errors import AgentNotFound, CorruptData, Unavailable
 from headwater.recovery import Failed, Recovery, bulk
 
 
@@ -40,5 +41,30 @@ def test_a_partition_that_cannot_be_read_fails_only_its_own_agents(
             assert isinstance(each.error, Unavailable if unread else AgentNotFound)
         with pytest.raises(Unavailable):
             list(bulk.recover_many(recovery))
+    finally:
+        recovery.close()
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"asked_for": True}, [Failed]),
+        ({"asked_for": False}, []),
+        ({"asked_for": True, "missing_ok": True}, [SimpleNamespace]),
+    ],
+)
+def test_a_deleted_agent_with_damaged_snapshots_counts_as_any_other_deleted_agent(
+    monkeypatch, options, expected
+):
+    def fail(*_):
+        raise CorruptData("a snapshot is damaged", "checksum")
+
+    monkeypatch.setattr(bulk, "_verify_snapshots", fail)
+    recovery = Recovery(Config(bootstrap_servers="127.0.0.1:1"), 1)
+    deleted = SimpleNamespace(head=SimpleNamespace(exists=False, deleted=True))
+    monkeypatch.setattr(recovery, "recover_or_empty", lambda *_, **__: deleted)
+    portion = bulk._Portion(partition=0, end=0, agents=[bulk.ReadAgent(key=b"a", entry=None)])
+    try:
+        assert [type(e) for e in bulk._recover_portion(recovery, portion, **options)] == expected
     finally:
         recovery.close()
