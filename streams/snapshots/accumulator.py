@@ -379,7 +379,12 @@ class ChangeAccumulator:
         """
         unswept = list(islice(self._unswept, _SWEEP_AGENTS))
         self._is_swept = not unswept
-        # `peek` finds no entry of a loaded agent, because `_load` has freed it.
+        # `peek` finds no entry of a loaded agent, because `_load` has freed it. The harvest
+        # schedules a dirty one, but a record that was not admitted loads an agent, too.
+        for agent in filter(None, map(self._agents.get, unswept)):
+            if agent.head.exists and not agent.dirty and agent.version > agent.marked_version:
+                last_ms = agent.marked_at or agent.head.updated_at
+                self._schedule.changed(agent.key, min(last_ms, now_ms))
         keys = [key for key in unswept if key not in self._agents]
         own_policies = self.index.peek(POLICY_KEY, keys)
         entries = self.index.peek(b"", keys)

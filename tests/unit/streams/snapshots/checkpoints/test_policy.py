@@ -369,3 +369,15 @@ def test_only_the_policy_of_an_existing_agent_hastens_a_commit():
     assert not rig.accumulator.is_awaited
     rig.say(a, own_policy(a, interval="1m"))
     assert rig.accumulator.is_awaited
+
+
+def test_an_agent_that_a_successor_loads_without_a_change_gets_its_checkpoint():
+    rig, author = PolicyRig(CheckpointPolicy(interval=SECOND)), Author("a")
+    claim, change = author.claim(), author.say("one")
+    rig.say(author, claim, change)
+    rig.restart()
+    rig.say(author, change)  # a repeated record, which is not admitted
+    rig.pass_ms(999)
+    assert rig.checkpoints == []
+    rig.pass_ms(1)
+    assert rig.checkpoints == [("automatic-1", 1)]
