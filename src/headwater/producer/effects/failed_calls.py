@@ -72,7 +72,7 @@ class CallFailure:
     """The keys of running idempotent calls. They rely on it until their outcome decides."""
     is_recorded: bool = False
     """Whether the failure belongs in the attempt note of its key."""
-    is_passed: bool = False
+    has_later_return: bool = False
     """Whether a later call has returned. Always True for a failure that was loaded from a note."""
     is_followed: bool = False
     """Whether the program has changed the state since, so that a repetition may begin after it."""
@@ -140,7 +140,7 @@ class FailedCalls:
                 call=call,
                 stored_reliance=Reliance(reliance),
                 is_recorded=True,
-                is_passed=True,
+                has_later_return=True,
             )
             for call, reliance in zip(note.failures, reliances, strict=False)
         ]
@@ -220,7 +220,7 @@ class FailedCalls:
                 if key in failure.running_keys and has_key:
                     failure.rely(key)
                 failure.running_keys.discard(key)
-                failure.is_recorded = failure.is_passed = True
+                failure.is_recorded = failure.has_later_return = True
             self._update_notes(earlier)
             if has_key:
                 # The result supersedes the key's failures, unless another key relies on them.
@@ -275,9 +275,11 @@ class FailedCalls:
                 return True
             if failure.reliance is not Reliance.NONE:
                 return False
-            # A step that fails again after a replay would do so for ever.
+            # No call relies on it. A new failure stays if a later call has returned, so that the
+            # repetition takes the same path. A replayed one goes, because a step that fails again
+            # after a replay would do so for ever.
             is_stuck = failure.stored_reliance is not None and not keeps_replayed
-            return is_stuck or not failure.is_passed
+            return is_stuck or not failure.has_later_return
 
         with self._lock:
             self.withdrawn.clear()

@@ -394,7 +394,9 @@ class Takeover:
 
     ``tracker`` is a tracker that the caller feeds. Without one, the connection's is used.
     ``objection`` returns a reason not to claim an agent, or an empty string. No other claim can
-    come between its answer and this takeover's claim. ``outlasts_step`` is as in `AgentWait`.
+    come between its answer and this takeover's claim. With ``outlasts_step``, the wait continues if
+    the caller's step is abandoned, since a step that cancels or deletes its own agent must complete
+    that act.
     """
 
     def __init__(
@@ -407,7 +409,7 @@ class Takeover:
         *,
         outlasts_step: bool = True,
     ) -> None:
-        self._is_of_act = outlasts_step
+        self._outlasts_step = outlasts_step
         """Whether the wait continues after the caller's step is abandoned, as for a deletion."""
         self._objection = objection
         self._recovery = recovery
@@ -550,7 +552,7 @@ class Takeover:
             # and a read would delay the claims that follow it.
             log_read_s = max(log_read_s, self._probes.written_s) if wanted else now_s
             log_interval_s = min(_READ_LOG_S, _READ_LOG_FOR_EACH_S * len(wanted))
-            with AgentWait(_describe_claim(wanted), outlasts_step=self._is_of_act).blocking():
+            with AgentWait(_describe_claim(wanted), outlasts_step=self._outlasts_step).blocking():
                 if wanted and now_s >= log_read_s + log_interval_s:
                     self._read_releases(wanted.values())
                     log_read_s = time.monotonic()

@@ -77,7 +77,8 @@ class OwnerWatch:
                     self._period = period
                     period.claims += 1
                     return period
-            # This makes a request, so it is done without the lock.
+            # This makes a request, so it is done without the lock. If another thread wins, this
+            # reader needs no closing: it connects only at its first read.
             reader = HeartbeatReader(
                 self._recovery.config, self._lease.clock.now, self._recovery.scans
             )

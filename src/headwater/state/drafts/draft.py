@@ -224,6 +224,8 @@ class Recorder:
         loans = self._loans
         if loans is None:
             return
+        # Views that were stored outside of this draft stay readable after it. Their content is
+        # taken while the loans exist, so that it includes the edits of lent values.
         exported = [(view, loans.current(view._target)) for view in list(loans.exported.values())]
         lent = list(loans)
         for loan in lent:
