@@ -66,7 +66,7 @@ _IDLE_POLL_S = STALL_S / 3
 """Short enough that an idle poll does not count as a stall."""
 _COMMIT_S = 1.0
 _CLOSE_S = 3.0
-"""How long to wait for a partition's recoveries to end, before the partition is given up."""
+"""How long to wait for a partition's recoveries to end, before the partition is released."""
 _RETRY_S = 0.5
 _UNKNOWN_OFFSET = sys.maxsize
 """Stands for the end of a partition's outcomes until that is known, so no recovery starts."""

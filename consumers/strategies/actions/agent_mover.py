@@ -295,7 +295,7 @@ class AgentMover:
         """Start the agents of a plan in rounds, with one agent for each node in a round.
 
         Returns the step's record. It has the keys of :meth:`_send_starts`, the ``strikes`` that
-        were reset, and the agents that stay ``unplaced`` because their node was given up.
+        were reset, and the agents that stay ``unplaced`` because a start on their node failed.
         """
         started = 0
         in_vain: dict[str, list[str]] = {}

@@ -49,4 +49,5 @@ class SafeEvent(threading.Event):
 
     def __init__(self) -> None:
         super().__init__()
+        # `threading.Event` takes no condition as an argument, so its own is replaced.
         self._cond = SafeCondition()

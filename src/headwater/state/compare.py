@@ -70,11 +70,18 @@ def compare(
     ops = diff(old, new, ordered=False)
     # Sorted, because `diff` goes through a list from its end to its start.
     places = sorted((_loaded(place, types) for place in _places(old, ops)), key=_order)
-    changes = describe(ops, types)
-    if len(changes.new_messages) > 1:
-        of_messages = sorted((op for op in ops if list(op[1]) == ["messages"]), key=_position)
-        changes = replace(changes, new_messages=describe(of_messages, types).new_messages)
+    changes = describe(_with_messages_in_order(ops), types)
     return Difference(before=before, after=after, places=tuple(places), changes=changes)
+
+
+def _with_messages_in_order(ops: Sequence[Op]) -> list[Op]:
+    """The operations, of which those on the list of messages swap places to follow that list."""
+    in_order = iter(sorted(filter(_is_on_messages, ops), key=_position))
+    return [next(in_order) if _is_on_messages(op) else op for op in ops]
+
+
+def _is_on_messages(op: Op) -> bool:
+    return list(op[1]) == ["messages"]
 
 
 def _position(op: Op) -> float:

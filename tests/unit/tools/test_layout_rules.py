@@ -75,6 +75,9 @@ def test_only_the_kafka_package_owns_these_clients_and_requests(source):
         "changed = threading.Condition()",
         "stop = threading.Event()",
         "self.lock = threading.Lock()\nwith self.lock: pass",
+        "LOCK = threading.Lock()\nwith LOCK: pass",
+        "self.count, self.lock = 0, threading.Lock()\nwith self.lock: pass",
+        "lock: Any = field(default_factory=threading.Lock)\nwith self.lock: pass",
     ],
 )
 def test_the_library_enters_only_safe_locks(source):

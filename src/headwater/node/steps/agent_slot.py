@@ -87,7 +87,8 @@ class AgentSlot:
         self.agent_id = agent_id
         self.kind = kind
         self._checks, self._clock = checks, clock
-        self._lock, self._releasing = SafeCondition(), threading.Lock()
+        self._lock = SafeCondition()
+        self._releasing = threading.Lock()
         self._position = (0, 0, 0)
         self._newest_stop: Callable[[], int] | None = None
         """From a failed step to the next one, if the agent has read its inbox."""

@@ -152,7 +152,7 @@ class Claims:
             self._release(due)
 
     def _await_work(self) -> bool:
-        """Wait until an attempt is due or claims are given up, and collect those claims. Returns
+        """Wait until an attempt is due or claims are abandoned, and collect those claims. Returns
         whether the connection is being closed.
         """
         due_s = min((unused.next_attempt_s for unused in self._unreleased.values()), default=None)

@@ -358,7 +358,7 @@ class Heartbeats:
                 return
             self._broker_clock.take(sending, message)
             self._renewed_after_s = self._age_s()
-            if self._broker_clock.was_refused:  # the clocks disagree, so the lease is given up
+            if self._broker_clock.was_refused:  # the clocks disagree, so the lease ends now
                 self.clock.end()
             elif renews:
                 self.clock.acknowledged(lease_from_s, lease_from_wall_s)

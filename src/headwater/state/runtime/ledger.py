@@ -730,23 +730,6 @@ def recorded_effects(
             yield replace(effect, result=NO_TYPES.load(effect.result))
 
 
-def expired(tool_contexts: Mapping[str, Any], step: int, now_ms: int, keep_ms: int) -> list[str]:
-    """The keys of the finished effects that are no longer needed.
-
-    An effect without a key expires with its step. An effect with a key expires ``keep_ms`` after it
-    ended, unless this step keeps it.
-    """
-    entries = LedgerEntries(tool_contexts)
-    limits = expiry_limits(entries, step, now_ms - keep_ms)
-    keys = []
-    for effect in entries.effects():
-        limit = limits.keyed if effect.step is None else limits.keyless
-        is_old = effect.finished and age_of(entries, effect) < limit
-        if is_old and not entries.is_kept(effect, step):
-            keys.append(effect.key)
-    return keys
-
-
 def age_of(entries: LedgerEntries, effect: RecordedEffect) -> EffectAge:
     """The `EffectAge` of a finished effect. A lower one expires first."""
     return entries.position_of(effect) or (effect.ended_at or 0,)

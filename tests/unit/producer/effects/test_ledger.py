@@ -24,12 +24,10 @@ from headwater.producer.sessions.session import Session
 from headwater.recovery.history.time_travel import PastState
 from headwater.state.model import new_document
 from headwater.state.patch import REMOVE, SET, Op
-from headwater.state.runtime.entries import RUNTIME, UNDOES
 from headwater.state.runtime.ledger import (
     LEDGER,
     LedgerEntries,
     RecordedEffect,
-    expired,
     keep_ledger,
     recorded_effects,
     replay_ledger,
@@ -364,24 +362,6 @@ def with_ledger(*effects: RecordedEffect) -> dict[str, Any]:
     document = new_document()
     document["tool_contexts"][LEDGER] = {effect.key: effect.entry() for effect in effects}
     return document
-
-
-def test_what_expires() -> None:
-    """Never an effect whose outcome is unknown."""
-    effects = [
-        recorded("unknown"),
-        recorded("unknown@1", step=1),
-        recorded("old", ended_at=99),
-        recorded("new", ended_at=100),
-        recorded("past@1", ended_at=100, step=1),
-        recorded("present@2", ended_at=0, step=2),
-    ]
-    contexts = with_ledger(*effects)["tool_contexts"]
-    assert expired(contexts, 2, 110, 10) == ["old", "past@1"]
-    LedgerEntries(contexts).keep(effects[2], 1)
-    assert expired(contexts, 1, 110, 10) == []
-    assert expired(contexts, 2, 110, 10) == ["old", "past@1"]
-    assert expired(contexts | {RUNTIME: {UNDOES: True}}, 2, 110, 10) == ["past@1"]
 
 
 def test_a_repair_brings_the_ledger_up_to_date() -> None:
