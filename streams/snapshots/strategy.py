@@ -229,15 +229,15 @@ def make_strategy(
     """
     if (name == "budget") != (rto_ms is not None):
         raise ConfigError("rto_ms is required for the strategy 'budget', and allowed for no other")
+    given: dict[str, Any] = {key: value for key, value in chain.items() if value is not None}
+    if given and name != "chain-length":
+        raise ConfigError(f"{', '.join(given)}: allowed for the strategy 'chain-length' only")
     if rto_ms is not None:
         if not rto_ms > 0:
             raise ConfigError(f"rto_ms must be above 0, not {rto_ms:g}")
         return Budget(rto_ms=rto_ms, rates=rates)
-    given: dict[str, Any] = {key: value for key, value in chain.items() if value is not None}
     if name == "chain-length":
         return ChainLength(**given)
-    if given:
-        raise ConfigError(f"{', '.join(given)}: allowed for the strategy 'chain-length' only")
     return Outweigh() if name == "outweigh" else _installed(name)
 
 

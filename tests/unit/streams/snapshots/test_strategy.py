@@ -218,6 +218,8 @@ def test_names() -> None:
     )
     with pytest.raises(ConfigError, match="longest: allowed for"):
         make_strategy("outweigh", chain={"longest": 3})
+    with pytest.raises(ConfigError, match="longest: allowed for"):
+        make_strategy("budget", rto_ms=20, chain={"longest": 3})
     with pytest.raises(ConfigError, match="0 or more"):
         make_strategy("chain-length", chain={"share": -1})
     with pytest.raises(ConfigError, match="no other"):
