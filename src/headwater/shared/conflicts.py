@@ -126,8 +126,7 @@ class FieldWrite:
         """
         data, name, value, now = state.data, self.name, self.value, wall_ms()
         if self.resolution is None:
-            # A version that another writer has left would describe an older value.
-            state.metadata.get(VERSIONS, {}).pop(name, None)
+            forget_version(state, name)
             _put(data, name, value)
             return False
         known = FieldVersion.of(versions_of(state).get(name))
@@ -195,6 +194,13 @@ def record_version(
         return
     made = FieldVersion(vector=VersionVector(counters, wall_ms()), others=others)
     versions_of(state)[name] = made.entry()
+
+
+def forget_version(state: StateView, name: str) -> None:
+    """Remove the version of a field that is written without versions. A version that another
+    writer has left would describe an older value.
+    """
+    state.metadata.get(VERSIONS, {}).pop(name, None)
 
 
 def versions_of(state: StateView) -> MapView:

@@ -34,6 +34,7 @@ from headwater.shared.conflicts import (
     FieldWrite,
     Resolution,
     call_plain,
+    forget_version,
     record_version,
     versions_of,
 )
@@ -200,8 +201,10 @@ class SharedState:
             changed = {name: name in state.data for name in _changed_fields(state, before)}
             if is_new:
                 check_result(self._agent_id, result, given, state.data, changed)
-            if self._resolution is not None:
-                for name in changed:
+            for name in changed:
+                if self._resolution is None:
+                    forget_version(state, name)
+                else:
                     known = FieldVersion.of(versions_of(state).get(name))
                     read = seen.get(name, VersionVector())  # the function got the last value only
                     others = known.unseen(known.others, read, self._writer)

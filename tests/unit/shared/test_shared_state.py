@@ -257,10 +257,10 @@ LARGE_AND_SMALL = (("large", "x" * 9000), ("small", 1))
 def test_without_versions_the_last_write_wins_unseen(board: Open, process: MemoryProcess) -> None:
     """And nothing else is kept."""
     ann, bob = board("ann", versions=False), board("bob")
-    bob.write(owner="bob", topic="sand")
+    bob.write(owner="bob", topic="sand", place="beach")
     assert ann.write(owner="ann") == ()
     ann.update(lambda data: data.update(topic="water"))
-    assert list(process.log.recover_or_empty(AGENT).state.metadata[VERSIONS]) == ["topic"]
+    assert list(process.log.recover_or_empty(AGENT).state.metadata[VERSIONS]) == ["place"]
     with pytest.raises(ConfigError, match="requires LAST_WRITER_WINS"):
         board("eve", MULTI_VALUE, versions=False)
     wrong: Any = "last"
