@@ -354,6 +354,26 @@ def test_a_client_or_detector_that_died_unobserved_is_reported(
             running.join()
 
 
+def test_an_error_in_the_check_of_nodes_is_counted(fleet, monkeypatch):
+    def broken(self, now_s):
+        raise ValueError
+
+    def errors():
+        (family,) = [each for each in detection.metrics() if each.name.endswith("detector_errors")]
+        ((_, _, count),) = family.samples
+        return count
+
+    monkeypatch.setattr(service.NodeFailureDetector, "check", broken)
+    detection, stop = service.DetectionService(fleet), threading.Event()
+    running = threading.Thread(target=detection.run, args=(stop,))
+    running.start()
+    try:
+        eventually(lambda: errors() > 0, 60, "the metric counts the error")
+    finally:
+        stop.set()
+        running.join()
+
+
 def test_a_client_that_reads_old_states_is_reported_with_a_counterexample(
     started: Programs, reports: Reports, fleet: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
