@@ -217,13 +217,26 @@ def bounded(items: Iterable[RecoveryItem]) -> list[RecoveryItem]:
 
 
 def bounded_record(result: RecoveryResult, limit_bytes: int = RECORD_BYTES) -> RecoveryResult:
-    """The record, if necessary without the details of its oldest steps, which are in the audit."""
+    """The record, if necessary without the largest details of its steps, which are in the audit.
+
+    Small details go last, because they free little room, and an instance that continues the
+    recovery reads them: the result of an attempt, or the limits that it has to remove.
+    """
     excess_bytes = json_bytes(result) - limit_bytes
+    if excess_bytes <= 0:
+        return result
     steps = list(result.steps)
-    for position, step in enumerate(steps):
-        if excess_bytes > 0 and not _is_detail_needed(step):
-            excess_bytes -= json_bytes(step.detail)
-            steps[position] = msgspec.structs.replace(step, detail={})
+    sizes = {
+        position: json_bytes(step.detail)
+        for position, step in enumerate(steps)
+        if not _is_detail_needed(step)
+    }
+    # The sort is stable, so among details of one size the oldest goes first.
+    for position in sorted(sizes, key=sizes.__getitem__, reverse=True):
+        if excess_bytes <= 0:
+            break
+        excess_bytes -= sizes[position]
+        steps[position] = msgspec.structs.replace(steps[position], detail={})
     return msgspec.structs.replace(result, steps=steps)
 
 

@@ -218,6 +218,14 @@ def test_a_large_record_loses_the_details_of_its_oldest_steps() -> None:
     assert [key for key, _ in itertools.groupby(kept)] == [True, False, True]
 
 
+def test_a_large_record_keeps_the_small_details_of_its_oldest_steps():
+    result = first_result(death(), 1)
+    small = RecoveryStep(name="1.throttle", state=StepState.DONE, began_at=1, detail={"nodes": []})
+    record = bounded_record(msgspec.structs.replace(result, steps=[small, *steps(15)]))
+    assert len(record.encode()) < MESSAGE_BYTES
+    assert record.steps[0] == small
+
+
 def test_an_outcome_names_failed_agents_first() -> None:
     """As many as fit."""
     items = [RecoveryItem(agent_id=agent, ok=number != 9000) for number, agent in enumerate(AGENTS)]
