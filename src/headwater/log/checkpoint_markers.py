@@ -128,11 +128,12 @@ def read_note(change: StateChange) -> Note | Forget | None:
             CheckpointType(marker.type)  # raises ValueError for an unknown type
     except (msgspec.DecodeError, ValueError, TypeError) as error:
         raise UndecodableRecord(f"undecodable note in a {change.kind}: {error}") from error
+    if len(data) > MAX_NOTE_BYTES:
+        raise UndecodableRecord(f"the note in a {change.kind} exceeds {MAX_NOTE_BYTES} bytes")
     checkpoint_id = marker.id if isinstance(marker, Note) else marker.forget
     state_hash = marker.state_hash if isinstance(marker, Note) else None
     # A zero byte separates the parts of a key in the checkpoints topic.
-    is_valid_id = checkpoint_id != "" and "\0" not in checkpoint_id
-    if not is_valid_id or len(data) > MAX_NOTE_BYTES:
+    if checkpoint_id == "" or "\0" in checkpoint_id:
         raise UndecodableRecord(f"the note in a {change.kind} has no valid checkpoint id")
     if state_hash is not None and len(state_hash) != HASH_BYTES:
         raise UndecodableRecord(f"the note in a {change.kind} has no valid state hash")
