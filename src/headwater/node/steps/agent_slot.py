@@ -81,18 +81,20 @@ class AgentSlot:
         "step_started_s", "stepping", "steps", "streak", "waiting",
     )  # fmt: skip
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 - a statement for each field
         self, agent_id: str, kind: AgentKind, checks: StepChecks, clock: Clock = suspended_clock
     ) -> None:
         self.agent_id = agent_id
         self.kind = kind
-        self._checks, self._clock = checks, clock
+        self._checks = checks
+        self._clock = clock
         self._lock = SafeCondition()
         self._releasing = threading.Lock()
         self._position = (0, 0, 0)
         self._newest_stop: Callable[[], int] | None = None
         """From a failed step to the next one, if the agent has read its inbox."""
-        self._seen_stop, self._retry_s = 0, 0.0
+        self._seen_stop = 0
+        self._retry_s = 0.0
         self._most_attempts: int | None = None
         """The step's own limit, for a kind without ``max_attempts``."""
         self._earlier_s = 0.0

@@ -249,13 +249,14 @@ class Publisher:
             other.release()
             if self._flushing is not other:  # else a signal's exception has left that lock behind
                 return True
-        own = threading.Lock()
-        with own:
-            try:
-                self._flushing = own
-                return self._producer.flush(_STEP_S) > 0
-            finally:
-                self._flushing = None
+        own = threading.Lock()  # serves as an event: releasing it wakes the waiting threads
+        own.acquire()
+        try:
+            self._flushing = own
+            return self._producer.flush(_STEP_S) > 0
+        finally:
+            self._flushing = None
+            own.release()
 
     async def wait_async(self, pending: PendingRecord, timeout_s: float) -> None:
         """:meth:`wait` for a task: return once ``pending.wait_is_over()``, or after the timeout."""

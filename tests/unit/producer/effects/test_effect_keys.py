@@ -67,6 +67,28 @@ def test_a_crash_does_not_change_the_arguments():
     assert crash_at_every_point(scenario, kind) > 5
 
 
+def test_an_effect_with_an_unknown_outcome_never_expires():
+    def pay(key, call):
+        def program(agent):
+            with agent.effect("pay", key=key) as effect:
+                return effect.run(call)
+
+        return h.call("loop", program)
+
+    def interrupted():
+        raise KeyboardInterrupt
+
+    with Harness() as h:
+        pay("finished", str)
+        with pytest.raises(KeyboardInterrupt):
+            pay("unknown", interrupted)
+        h.advance("8d")
+        pay("new", str)
+        assert not h.call("loop", lambda agent: agent.effect.find("finished"))
+        with pytest.raises(headwater.EffectUnknown):
+            pay("unknown", str)
+
+
 def test_an_own_loop_gets_the_error_and_the_note_expires_with_its_effect():
     def pay(cents, key="pay"):
         def program(agent):
