@@ -169,7 +169,13 @@ def test_a_detector_killed_while_it_reports_loses_and_repeats_nothing(
     time.sleep(2.0)
     assert [len(reports.of(f"node:{n}")) for n in NODES] == [1, 1, 0, 0]
     reports.await_audited("failure.detected", 2)
-    assert {a.failure_id for a in reports.audit} == {f.failure_id for f in reports.failures}
+
+    # The killed detectors are reported too, perhaps just now, and the audit record comes first.
+    def is_all_sent():
+        reports.read()
+        return {a.failure_id for a in reports.audit} == {f.failure_id for f in reports.failures}
+
+    eventually(is_all_sent, 30, "the audit and the reports have the same failures")
 
 
 @pytest.mark.long
