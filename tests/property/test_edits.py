@@ -16,6 +16,7 @@ from tests.property.edit_programs import (
     unshared,
 )
 from tests.support.clusters import fresh_config
+from tests.support.progress import note_progress
 
 SEED = int(os.environ.get("HEADWATER_SEED", "1"))
 BLOCKS = 8
@@ -87,6 +88,7 @@ def test_a_state_ends_as_plain_objects_do(entry, count):
                 expected, more = run_blocks(change, seed)
             assert frozen_state(harness.hw.recover("a").state) == expected, seed
         refused += more
+        note_progress()
     assert refused <= 2 + count * BLOCKS // 50
 
 
