@@ -45,6 +45,9 @@ def test_a_burst_on_each_route_shares_its_requests(tmp_path):
         run.compactor()
         relay.delay(far_s=0.1)
         with site(run, timeout="10s", per_caller=1000) as web:
+            # With many idle connections, the client's pool needs 0.1 s of CPU time for a request.
+            # The requests would then arrive one by one.
+            web.headers["Connection"] = "close"
             costs = {}
             burst("start", web.start, 200, 201)
             burst("call", lambda name: web.write(f"{name}/calls/note", name), 200)
