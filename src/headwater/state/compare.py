@@ -9,9 +9,10 @@ from typing import Any, Literal, NamedTuple
 
 from headwater.errors import PathItem, format_path
 from headwater.state.change_summary import Changes, describe
-from headwater.state.diff import diff
+from headwater.state.diff import diff, diff_values
 from headwater.state.model import FIELDS, Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
+from headwater.state.values import tags
 from headwater.state.values.conversion import NO_TYPES, Types, shown_path
 
 Kind = Literal["added", "removed", "changed"]
@@ -66,10 +67,13 @@ class Difference:
 def compare(
     old: Document, new: Document, *, before: int = 0, after: int = 0, types: Types = NO_TYPES
 ) -> Difference:
-    """The differences from ``old`` to ``new``. The values in the result are copies."""
+    """The differences from ``old`` to ``new``. The values in the result are copies.
+
+    Two objects of one class are compared field by field, which does not need the class.
+    """
     ops = diff(old, new, ordered=False)
     # Sorted, because `diff` goes through a list from its end to its start.
-    places = sorted((_loaded(place, types) for place in _places(old, ops)), key=_order)
+    places = sorted((_loaded(place, types) for place in _deepest(old, ops)), key=_order)
     changes = describe(_with_messages_in_order(ops), types)
     return Difference(before=before, after=after, places=tuple(places), changes=changes)
 
@@ -110,7 +114,46 @@ def _order(place: Place) -> tuple[Any, ...]:
     return FIELDS.index(str(place.path[0])), steps, place.kind == "added"
 
 
-def _places(old: Document, ops: Sequence[Op]) -> Iterator[Place]:
+def _deepest(old: Any, ops: Sequence[Op]) -> Iterator[Place]:
+    """Like :func:`_places`, but a changed object is replaced by the differences in its fields."""
+    for place in _places(old, ops):
+        # Objects with equal fields can still differ, as in which fields of a model were set.
+        yield from list(_inside(place)) or [place]
+
+
+def _inside(place: Place) -> Iterator[Place]:
+    if (opened := _opened(place.old, place.new)) is not None:
+        old, new = opened
+        for inner in _deepest(old, diff_values((), old, new, ordered=False)):
+            yield replace(inner, path=(*place.path, *inner.path))
+
+
+def _opened(old: Any, new: Any) -> tuple[Any, Any] | None:
+    """The fields of two objects of one class, or the items of two tuples that hold objects. None
+    for other values, which are compared whole.
+    """
+    if _is_object(old) and _is_object(new):
+        before, after = (dict(zip(each[2][::2], each[2][1::2], strict=True)) for each in (old, new))
+        # An enum member is stored as an object with the one field `value`.
+        is_member = before.keys() == {"value"} and not _is_container(before["value"])
+        return None if old[1] != new[1] or is_member else (before, after)
+    are_tuples = all(type(each) is tuple and not tags.is_tagged(each) for each in (old, new))
+    return (list(old), list(new)) if are_tuples and any(map(_is_object, old + new)) else None
+
+
+def _is_object(value: Any) -> bool:
+    """Whether a stored value is a well-formed object; see :mod:`headwater.state.values.tags`."""
+    match value:
+        case tuple((tags.OBJECT, str(), tuple(flat), _, _)):
+            return len(flat) % 2 == 0 and all(type(name) is str for name in flat[::2])
+    return False
+
+
+def _is_container(value: Any) -> bool:
+    return type(value) in (dict, list) or _is_object(value)
+
+
+def _places(old: Any, ops: Sequence[Op]) -> Iterator[Place]:
     """The differences that the operations of `diff` stand for, with values in stored form."""
     # The operations use the old list's indexes, but an addition is reported with its new index.
     shifts: dict[tuple[PathItem, ...], list[_Shift]] = {}
@@ -136,7 +179,7 @@ def _places(old: Document, ops: Sequence[Op]) -> Iterator[Place]:
             yield from _assigned(old, path, value, is_text=code != SET)
 
 
-def _spliced(old: Document, op: Op, shifts: Sequence[_Shift]) -> Iterator[Place]:
+def _spliced(old: Any, op: Op, shifts: Sequence[_Shift]) -> Iterator[Place]:
     """Old and new items are paired as changes. The surplus ones are removals or additions."""
     _, path, start, count, values = op
     items = _at(old, path)
@@ -153,7 +196,7 @@ def _spliced(old: Document, op: Op, shifts: Sequence[_Shift]) -> Iterator[Place]
 
 
 def _assigned(
-    old: Document, path: tuple[PathItem, ...], value: Any, *, is_text: bool
+    old: Any, path: tuple[PathItem, ...], value: Any, *, is_text: bool
 ) -> Iterator[Place]:
     """The differences of a SET of ``value``, or of a TEXT that appends it."""
     try:

@@ -41,10 +41,10 @@ def diff(base: Document, current: Document, *, ordered: bool = True) -> list[Op]
     return ops
 
 
-def diff_values(path: Place, old: Any, new: Any) -> list[Op]:
+def diff_values(path: Place, old: Any, new: Any, *, ordered: bool = True) -> list[Op]:
     """Operations that turn the value ``old``, which stands at ``path``, into ``new``."""
     ops: list[Op] = []
-    _diff(ops, pack, path, old, new)
+    _diff(ops, pack if ordered else canonical, path, old, new)
     return ops
 
 

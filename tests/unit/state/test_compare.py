@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from enum import Enum
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
+from pydantic import BaseModel
 
 from headwater.state.compare import Place, compare
 from headwater.state.model import Document, new_document, state_hash
 from headwater.state.values.codec import same
+from headwater.state.values.conversion import NO_TYPES, Types
+from headwater.state.values.tags import OBJECT
 from tests.property.strategies import documents
 
 
@@ -78,3 +84,58 @@ def test_new_messages_are_in_the_order_of_the_new_state() -> None:
     old = document(messages=["a", "b"])
     new = document(messages=["x", "a", "y1", "y2", "b", "z1", "z2"])
     assert compare(old, new).new_messages == ("x", "y1", "y2", "z1", "z2")
+
+
+class Colour(Enum):
+    RED = 1
+    BLUE = 2
+
+
+class Note(BaseModel):
+    text: str
+    seen: int = 0
+    colour: Colour = Colour.RED
+
+
+@dataclass
+class Memory:
+    notes: list[Note]
+    pinned: tuple[Note, ...] = ()
+
+
+TYPES = Types([Memory])
+
+
+def places_between(old: Any, new: Any, types: Types = NO_TYPES) -> list[tuple[Any, ...]]:
+    before, after = (document(data={"m": TYPES.store(each)[0]}) for each in (old, new))
+    return [(p.name, p.kind, p.old, p.new) for p in compare(before, after, types=types).places]
+
+
+def test_objects_are_opened_into_their_fields_without_their_classes() -> None:
+    old = Memory([Note(text="a"), Note(text="b")], (Note(text="p"),))
+    new = Memory([Note(text="a"), Note(text="b", seen=1)], (Note(text="q"),))
+    assert places_between(old, new) == [
+        ("data.m.notes[1].seen", "changed", 0, 1),
+        ("data.m.pinned[0].text", "changed", "p", "q"),
+    ]
+
+
+def test_enum_members_and_added_objects_stay_whole() -> None:
+    old = Memory([Note(text="a")])
+    new = Memory([Note(text="a", colour=Colour.BLUE), Note(text="b")])
+    assert places_between(old, new, TYPES) == [
+        ("data.m.notes[0].colour", "changed", Colour.RED, Colour.BLUE),
+        ("data.m.notes[1]", "added", None, Note(text="b")),
+    ]
+
+
+@pytest.mark.parametrize("new", [Memory([]), Note(text="a", seen=0), {"text": "a"}])
+def test_an_object_that_differs_in_more_than_its_fields_is_one_place(new: Any) -> None:
+    """Another class, or a field that is now set to its default."""
+    old = Note(text="a")
+    assert places_between(old, new, TYPES) == [("data.m", "changed", old, new)]
+
+
+def test_a_malformed_object_is_compared_whole() -> None:
+    old, new = (document(data={"m": (OBJECT, "a:B", (n,), (), ())}) for n in ("x", "y"))
+    assert [place.name for place in compare(old, new).places] == ["data.m"]

@@ -348,9 +348,9 @@ def test_a_cyclic_object_is_refused():
 
 
 def test_a_difference_has_the_keys_and_values_of_the_application():
-    old, new = (Draft(data={5: Point(x)}).document for x in (1, 2))
+    old, new = (Draft(data={5: value}).document for value in (1, Point(2)))
     (place,) = compare(old, new, types=NAMED).places
-    assert (place.name, place.old, place.new) == ("data[5]", Point(1), Point(2))
+    assert (place.name, place.old, place.new) == ("data[5]", 1, Point(2))
     assert compare(old, new).places[0].new.type_name == name_of(Point)
 
 
