@@ -20,7 +20,7 @@ from headwater.errors import ConfigError
 from headwater.fleet.records import ProcessRole
 from headwater.kafka.topics.setup import connect_fleet
 from headwater.process.endpoint import Monitor
-from headwater.process.program import heartbeats_of, outlast, stop_on_signal
+from headwater.process.program import heartbeats_of, log_start, outlast, stop_on_signal
 from headwater.process.services import is_installed
 from headwater.process.supervise import LivenessTimeouts, Supervisor
 
@@ -45,6 +45,7 @@ def run(
     if not is_installed("faust"):
         raise ConfigError(f"insights needs Faust: {install_hint('streams')}")
     environment = _environment(config, environ or os.environ)
+    log_start(config, ProcessRole.INSIGHTS)
     monitor = Monitor(config, ProcessRole.INSIGHTS)
     with stop_on_signal(stop, limit_s=config.stop_limit_s) as stopping, monitor.serving():
         outlast(partial(_supervise, config, monitor, environment, windows or Windows()), stopping)

@@ -27,7 +27,7 @@ from headwater._version import __version__
 from headwater.cli.epilogs import with_epilogs
 from headwater.cli.errors import Exit, exit_code
 from headwater.cli.output import echo, emit_exactly, say
-from headwater.diagnostics.text import log_to_stderr, printable
+from headwater.diagnostics.text import START_LOG, log_to_stderr, printable
 from headwater.errors import HeadwaterError
 from headwater.process.startup import prepare_process
 
@@ -256,8 +256,9 @@ def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     callback=_show_version,
     help="Show the version and exit.",
 )
+@click.option("--announced", is_flag=True, hidden=True)
 @click.pass_context
-def cli(ctx: click.Context, /, verbose: int, **_: Any) -> None:
+def cli(ctx: click.Context, /, verbose: int, announced: bool, **_: Any) -> None:
     """Durable, self-recovering state for AI agents on Apache Kafka.
 
     Results go to stdout, progress and errors to stderr. Exit codes: 0 success, 1 an item failed,
@@ -269,6 +270,8 @@ def cli(ctx: click.Context, /, verbose: int, **_: Any) -> None:
     # Debug logs of other libraries would bury Headwater's own.
     level = {0: logging.WARNING, 1: logging.INFO}.get(verbose, logging.DEBUG)
     logging.getLogger("headwater").setLevel(level)
+    # `headwater up` announces all its services in one line of its own.
+    logging.getLogger(START_LOG).setLevel(level if announced else logging.INFO)
 
 
 @click.command()

@@ -201,6 +201,8 @@ class Content(str):
 
 FUNCTION_LOG = "headwater.function"
 """The logger of ``ctx.log``."""
+START_LOG = "headwater.start"
+"""The logger of each service's first line, which commands show without ``-v``."""
 
 
 class LogFormatter(logging.Formatter):

@@ -12,10 +12,7 @@ same way, also in a cancel scope of anyio.
 
 Notes:
 - Headwater logs to the loggers whose names begin with ``headwater.``.
-- Without the extra ``cli``, you can start the compactor with ``python -m
-  headwater.streams.snapshots``. The modules ``headwater.consumers.retention`` and
-  ``headwater.consumers.backup`` work in the same way. All three take the same options and variables
-  as their commands.
+- Each service's first line, in ``headwater.start``, has its role, its version and its main topics.
 """
 
 from __future__ import annotations
@@ -24,14 +21,16 @@ import gc
 import itertools
 import logging
 import os
+import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
+from headwater._version import __version__
 from headwater.concurrency.clock import PolledTimeout
 from headwater.concurrency.loops import LoopThreads
 from headwater.config import Config
-from headwater.diagnostics.text import Throttle
+from headwater.diagnostics.text import START_LOG, Throttle
 from headwater.errors import RetryableError
 from headwater.fleet.conditions import condition_headers
 from headwater.fleet.records import ProcessRole
@@ -51,6 +50,33 @@ _AGAIN_S = 2.0
 _EXIT_POLL_S = 0.1
 _carriers: list[HeartbeatCarrier] = []
 _trims = Throttle(interval_s=15.0)
+
+_STATES = ("events", "snapshots", "index")
+_READS = {
+    "compactor": ("events",),
+    "retention": (*_STATES, "checkpoints"),
+    "backup": (*_STATES, "checkpoints", "routes"),
+    "detector": ("heartbeats", "metrics", "routes", *_STATES),
+    "strategies": ("recovery", "heartbeats", "routes"),
+    "insights": ("heartbeats", "outcomes", "commits"),
+    "node": ("commands", "routes", "heartbeats", *_STATES),
+    "console": ("heartbeats", "routes", "recovery", "audit", *_STATES),
+    "web": _STATES,
+}
+"""The main topics that each role reads. ``schemas/README.md`` lists all of them."""
+
+
+def log_start(config: Config, role: str) -> None:
+    """Log what is starting, its version, and what it reads. Call it before the first request to
+    Kafka, so that a process which cannot connect shows where it tries.
+    """
+    role = role.lower()
+    # Kafka's addresses have no credentials, but a mistaken one must not put any into the log.
+    servers = re.sub(r".*@", "", config.bootstrap_servers)
+    logging.getLogger(START_LOG).info(
+        "starting %s %s: Headwater %s, reads %s at %s",
+        role, config.node_id, __version__, ", ".join(map(config.topic, _READS[role])), servers,
+    )  # fmt: skip
 
 
 def end_forked_process(parent: int, problem: BaseException | None) -> None:
@@ -200,6 +226,7 @@ def serve(
     ``work`` receives; or until ``stop`` is set, if it shares the process with others. It outlasts
     an outage at its start; see :func:`outlast`.
     """
+    log_start(config, role)
     monitor = monitor or Monitor(config, role)
 
     def beating(stop: threading.Event) -> None:

@@ -47,10 +47,11 @@ def console(address: str | None, socket_fd: int | None) -> None:
     HEADWATER_CONSOLE_PROXIES.
     """
     from headwater.process.logs import withholding_content
-    from headwater.process.program import stop_on_signal
+    from headwater.process.program import log_start, stop_on_signal
 
     config, generated = load_config(), _generated_token()
     with _listen(address) if socket_fd is None else socket.socket(fileno=socket_fd) as listening:
+        log_start(config, "console")
         silence_client_logs()
         with stop_on_signal(limit_s=config.stop_limit_s) as stop, withholding_content(config):
             for link in links(listening, generated):
@@ -73,6 +74,8 @@ def console_socket(address: str | None) -> socket.socket | None:
 
 def hosted_console(config: Config, given: socket.socket | None) -> Callable[..., None]:
     """What runs a console beside other services. Its server is loaded at the first request."""
+    from headwater.process.program import log_start
+
     listening = given or _listen(os.environ.get(LISTEN_VARIABLE))
     click.get_current_context().with_resource(listening)
     generated = None if given is None else os.environ.get(_HANDED_OVER)
@@ -82,6 +85,7 @@ def hosted_console(config: Config, given: socket.socket | None) -> Callable[...,
     program = _program(config)
 
     def run(stop: threading.Event) -> None:
+        log_start(config, "console")
         with selectors.DefaultSelector() as selector:
             selector.register(listening, selectors.EVENT_READ)
             while not selector.select(_LOOK_S):

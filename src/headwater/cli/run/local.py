@@ -341,7 +341,7 @@ def _add_compactors(supervisor: Supervisor, config: Config, count: int) -> None:
     for number in range(1, count + 1):
         # Node ids must be unique among processes.
         environ = _service_environment(config, f"{config.node_id}-compactor-{number}")
-        supervisor.add(f"compactor {number}", child_command("compact"), environ)
+        supervisor.add(f"compactor {number}", child_command("--announced", "compact"), environ)
 
 
 def _add_services(
@@ -354,7 +354,7 @@ def _add_services(
     if words:
         supervisor.add(
             "services",
-            child_command("services", *words),
+            child_command("--announced", "services", *words),
             _service_environment(config, config.node_id),
             LivenessTimeouts(silence_s=_SILENCE_S),
             [] if console is None else [console.fileno()],

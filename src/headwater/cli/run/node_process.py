@@ -105,7 +105,7 @@ def run(
         from headwater.node.node import run as run_node
         from headwater.process.endpoint import Monitor
         from headwater.process.logs import withholding_content
-        from headwater.process.program import stop_on_signal
+        from headwater.process.program import log_start, stop_on_signal
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] == "headwater":
             raise
@@ -127,6 +127,7 @@ def run(
         grace_s=grace.total_seconds(),
         **options,
     )
+    log_start(config, "node")
     monitor = Monitor(config, "node")
     click.get_current_context().with_resource(withholding_content(config))
     signals = stop_on_signal(limit_s=settings.grace_s + SHUTDOWN_S, second_exits=True)

@@ -46,7 +46,7 @@ def web(specs: tuple[str, ...], listen: str | None) -> None:
     """
     from headwater.process.endpoint import Monitor
     from headwater.process.logs import withholding_content
-    from headwater.process.program import stop_on_signal
+    from headwater.process.program import log_start, stop_on_signal
 
     keep_loggers_enabled()
     add_project_folder(Path.cwd())
@@ -58,6 +58,7 @@ def web(specs: tuple[str, ...], listen: str | None) -> None:
             )
     server, config = _server(declarations(specs), needs_token=True), load_config()
     address = listen or os.environ.get("HEADWATER_WEB_LISTEN") or _DEFAULT_ADDRESS
+    log_start(config, "web")
     monitor = Monitor(config, "web")
     monitor.problem = server.problem
     failures: list[HeadwaterError] = []
