@@ -6,6 +6,8 @@ import asyncio
 import json
 import time
 from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -14,6 +16,7 @@ from click.testing import CliRunner
 from confluent_kafka import OFFSET_END
 
 import headwater
+from consumers.retention import Retention
 from headwater import Client, Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
@@ -23,16 +26,17 @@ from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
 from headwater.producer.sessions.session import Session
 from headwater.recovery import Recovered, bulk, recover
-from headwater.recovery.history.time_travel import last_state
+from headwater.recovery.history.time_travel import last_state, select
 from headwater.state.model import state_hash
 from headwater.state.patch import SET, encode_patch
 from streams.snapshots import Compactor
 from tests.support import damage
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.fleet import await_compacted
+from tests.support.pruned import TINY, Swept, buried
 from tests.support.rivals import encoder, inject
 from tests.support.sessions import append
-from tests.support.stage import compacting
+from tests.support.stage import Stage, compacting
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(120)]
 
@@ -381,3 +385,81 @@ def test_a_restore_knows_the_last_state_behind_two_deletions_after_pruning(headw
         last = last_state(hw._recovery, "a", version + 2)
         assert last is not None
         assert (last.version, last.agent.document["messages"]) == (version, ["last"])
+
+
+def test_steps_and_labels_are_found_where_only_snapshots_are_left(headwater_kafka):
+    """Large changes make a full snapshot, and only events have the steps just before it."""
+    config = fresh_config(headwater_kafka, profile="default", partitions=1)
+    with headwater.connect(config) as hw:
+        hashes = {}
+        for size_bytes in (10_000, 10, 100_000):
+            with hw.agent("a") as agent:
+                for _ in range(3):
+                    with agent.change() as state:
+                        state.step += 1
+                        state.data["text"] = str(state.step) * size_bytes
+                    hashes[agent.version] = hw.recover("a").state_hash
+                agent.checkpoint("milestone", label=f"at {agent.version}")
+            with compacting(config):
+                caught_up(hw)
+        assert {step: hw.at("a", step=step).state_hash for step in hashes} == hashes
+        delete_events(hw)
+    with headwater.connect(config) as hw:
+        for step in (4, 5, 6, 9):
+            assert hw.at("a", step=step).state_hash == hashes[step]
+        assert "may have begun before version 9" in hw.at("a", step=9).warnings[0]
+        assert hw.at("a", label="at 6").state_hash == hashes[6]
+        with pytest.raises(PointNotFound, match=r"nearest steps are 6 .* and 9 "):
+            hw.at("a", step=8)
+
+
+def test_the_commands_take_steps_and_labels(hw: Client, config: Config) -> None:
+    with hw.agent("chosen") as agent:
+        append(agent, "the task")
+        grow(agent, 2)
+        agent.checkpoint("milestone", label="approved")
+        grow(agent, 2)
+    assert invoke(config, "show", "chosen", "--step", "0", "--json")["version"] == 1
+    assert invoke(config, "show", "chosen", "--label", "approved", "--json")["version"] == 3
+    for choices in (["--step", "4", "--label", "approved"], ["5", "--step", "2"]):
+        found = invoke(config, "diff", "chosen", *choices, "--json", code=Exit.FAILED)
+        assert (found["before"], found["after"]) == (3, 5)
+    forked = invoke(config, "fork", "chosen", "chosen-2", "--step", "0", "--yes", "--json")
+    assert forked["from_version"] == 1
+    restored = invoke(config, "restore", "chosen", "--label", "approved", "--yes", "--json")
+    assert (restored["restored_version"], hw.get("chosen").state.step) == (3, 2)
+    assert "nearest step" in invoke(config, "show", "chosen", "--step", "9", code=Exit.NOT_FOUND)
+    for wrong in (
+        "show chosen --at 0 --step 0",
+        "show chosen --step -1",
+        "diff chosen --step 1",
+        "diff chosen 1 2 --label approved",
+        "restore chosen --undo --step 0",
+        "fork chosen other --step 1 --label approved",
+    ):
+        invoke(config, *wrong.split(), code=Exit.USAGE)
+
+
+def test_a_checkpoint_keeps_its_step_after_retention(headwater_kafka):
+    """Nothing leads to a checkpoint's own snapshot once the chains around it are deleted."""
+    config = fresh_config(headwater_kafka, profile="default", partitions=1)
+    with headwater.connect(config) as hw, compacting(config):
+        with hw.agent("a") as agent:
+            for step in range(1, 10):
+                with agent.change() as state:
+                    state.step, state.data["text"] = step, str(step) * 1000
+                if step == 2:
+                    agent.checkpoint("milestone", label="kept", self_contained=True)
+                if step % 3 == 0:
+                    caught_up(hw)
+        caught_up(hw)
+        policy = replace(TINY, checkpoints=config.checkpoints)
+        with closing(Retention(config, 1, policy)) as retention:
+            for _ in range(2):
+                retention.run(wall_ms() + 3_600_000)
+    with closing(Swept(config, 1)) as recovery, closing(Stage(config)) as stage:
+        recovery.buried = buried(stage)
+        assert select(recovery, "a", step=2).recovered.version == 2
+        assert select(recovery, "a", label="kept").recovered.state.step == 2
+        with pytest.raises(PointNotFound, match=r"nearest steps are 2 "):
+            select(recovery, "a", step=3)

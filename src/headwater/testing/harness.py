@@ -36,6 +36,8 @@ from headwater.producer.sessions.async_session import AsyncSession
 from headwater.producer.sessions.current import as_current
 from headwater.producer.sessions.lifetime import own, releasing
 from headwater.producer.sessions.session import Session
+from headwater.recovery import Recovered
+from headwater.recovery.history.time_travel import Moment
 from headwater.recovery.history.timeline import TimelineReader
 from headwater.state.model import AgentState
 from headwater.state.runtime.inbox import Message
@@ -326,6 +328,17 @@ class Harness:
     def state(self, agent_id: IdLike) -> AgentState:
         """A copy of the state, as folded from the log. Raises ``AgentNotFound``."""
         return self._own.recover(agent_id).state
+
+    def at(
+        self,
+        agent_id: IdLike,
+        moment: Moment | None = None,
+        *,
+        step: int | None = None,
+        label: str | None = None,
+    ) -> Recovered:
+        """As ``Client.at``."""
+        return self._own.at(agent_id, moment, step=step, label=label)
 
     def inbox(self, agent_id: IdLike) -> list[Message]:
         """As ``Client.inbox``."""

@@ -57,6 +57,7 @@ def test_each_call_is_served_or_says_that_it_is_not(harness, name, is_async):
     parameters = list(inspect.signature(getattr(Client, name)).parameters.values())[1:]
     required = [p for p in parameters if p.default is p.empty and "VAR" not in p.kind.name]
     arguments = {each.name: known.get(each.name, 1) for each in required}
+    arguments |= {"at": {"moment": 1}}.get(name, {})  # one of its optional parameters is required
 
     async def call():
         result = getattr(AsyncClient(hw) if is_async else hw, name)(**arguments)

@@ -22,10 +22,12 @@ from headwater.cli.options import (
     MomentCommand,
     agent_argument,
     change_options,
+    count_given,
     dry_run_option,
     duration_option,
     json_option,
     reason_option,
+    step_and_label_options,
     yes_option,
 )
 from headwater.cli.output import (
@@ -65,12 +67,15 @@ if TYPE_CHECKING:
 @click.command(cls=MomentCommand)
 @agent_argument()
 @click.argument("moment", type=MOMENT, required=False)
+@step_and_label_options()
 @click.option("--undo", is_flag=True, help="Undo the last restore.")
 @click.option("--session", metavar="NAME", help="Session id of the change that restores it.")
 @change_options
 def restore(
     agent_id: str,
     moment: Any,
+    step: int | None,
+    label: str | None,
     undo: bool,
     session: str | None,
     reason: str,
@@ -83,11 +88,13 @@ def restore(
     Appends one event: no history is lost, and --undo reverts the restore. MOMENT is a
     version (42), a time (2026-03-01T09:00, or "10m ago"), or the id of a checkpoint or snapshot.
     """
-    if (moment is None) != undo:
-        raise click.UsageError("pass either a MOMENT or --undo")
+    if count_given(moment, step, label, undo or None) != 1:
+        raise click.UsageError("pass either a MOMENT, --step, --label or --undo")
     with connected() as client:
         if undo:
             moment, reason = client.before_restore(agent_id).checkpoint_id, reason or "undo"
+        elif moment is None:
+            moment = _moment_of(client, agent_id, step, label)
         version, difference = _preview(client, agent_id, moment)
         what = (
             f"restore agent {agent_id!r} from version {difference.before} to the state of version "
@@ -172,6 +179,15 @@ def _restore(client: Client, agent_id: str, moment: Any, **options: Any) -> Rest
         raise AgentOwned(f"{error}; end its session, then try again", error.epoch) from error
 
 
+def _moment_of(client: Client, agent_id: str, step: int | None, label: str | None) -> int | str:
+    """The version or checkpoint that a step or label selects now, so that a command changes
+    exactly what it has announced.
+    """
+    from headwater.recovery.history.time_travel import select
+
+    return select(client._recovery, _checked(agent_id), step=step, label=label).moment
+
+
 def _preview(client: Client, agent_id: str, moment: Any) -> tuple[int, Difference]:
     """The version at a moment, and how restoring it would change the agent."""
     from headwater.state.compare import compare
@@ -199,6 +215,7 @@ _later_effects_option = click.option(
 @click.option(
     "--at", "moment", type=MOMENT, metavar="MOMENT", help="Copy this moment's state. Default: now."
 )
+@step_and_label_options()
 @click.option("--session", metavar="NAME", help="Session id of the new agent's first change.")
 @_later_effects_option
 @dry_run_option
@@ -208,6 +225,8 @@ def fork(
     agent_id: str,
     new_id: str,
     moment: Any,
+    step: int | None,
+    label: str | None,
     session: str | None,
     later_effects: bool,
     dry_run: bool,
@@ -220,7 +239,11 @@ def fork(
     is a version (42), a time (2026-03-01T09:00, or "10m ago"), or the id of a checkpoint or
     snapshot.
     """
+    if count_given(moment, step, label) > 1:
+        raise click.UsageError("pass only one of --at, --step and --label")
     with connected() as client:
+        if count_given(step, label):
+            moment = _moment_of(client, agent_id, step, label)
         if moment is None:
             origin = client.recover(agent_id, upgrade=False)
         else:

@@ -18,9 +18,11 @@ from headwater.cli.options import (
     MOMENT,
     MomentCommand,
     agent_argument,
+    count_given,
     json_option,
     long_option,
     number_option,
+    step_and_label_options,
 )
 from headwater.cli.output import (
     counted,
@@ -242,8 +244,16 @@ def _agent_cells(row: _Row) -> dict[str, object]:
     metavar="MOMENT",
     help="The state at a version (42), a time ('10m ago'), a checkpoint or a snapshot.",
 )
+@step_and_label_options()
 @json_option
-def show(agent_id: str, field: str | None, moment: Any, as_json: bool) -> None:
+def show(
+    agent_id: str,
+    field: str | None,
+    moment: Any,
+    step: int | None,
+    label: str | None,
+    as_json: bool,
+) -> None:
     """Show an agent's state, current or past.
 
     With --json, values without a JSON type are tagged: {"$datetime": "2026-01-02T03:04:05+00:00"}.
@@ -256,7 +266,10 @@ def show(agent_id: str, field: str | None, moment: Any, as_json: bool) -> None:
     from headwater.state.tagged import to_tagged
     from headwater.state.values.conversion import NO_TYPES
 
-    found = _recover(agent_id, moment)
+    if (choices := count_given(moment, step, label)) > 1:
+        raise click.UsageError("pass only one of --at, --step and --label")
+    is_past = choices == 1
+    found = _recover(agent_id, {"moment": moment, "step": step, "label": label} if is_past else {})
     document = NO_TYPES.load(found.agent.document)
     beside: dict[str, Any] = {}
     if agent_id.startswith("langgraph/") and (thread := thread_messages(found.state)) is not None:
@@ -274,7 +287,7 @@ def show(agent_id: str, field: str | None, moment: Any, as_json: bool) -> None:
     elif as_json:
         emit_json(
             {
-                **(_head_json(found.head) if moment is None else record_json(found, _PAST)),
+                **(record_json(found, _PAST) if is_past else _head_json(found.head)),
                 **record_json(found, "state_hash inapplicable"),
                 "state": to_tagged(document),
                 **to_tagged(beside),
@@ -283,7 +296,7 @@ def show(agent_id: str, field: str | None, moment: Any, as_json: bool) -> None:
     else:
         fields = _head_fields(found.head)
         # Only id and version of a past head are certain.
-        emit_fields(fields if moment is None else fields[:2])
+        emit_fields(fields[:2] if is_past else fields)
         emit_fields([("state", found.state_hash.hex())])
         echo()
         emit_value(beside if "messages" in beside else document)
@@ -304,13 +317,13 @@ def _emit_turn(messages: list[Any], *, is_waiting: bool) -> None:
 _PAST = "agent_id version warnings"
 
 
-def _recover(agent_id: str, moment: Any) -> Recovered:
+def _recover(agent_id: str, past: dict[str, Any]) -> Recovered:
     from headwater.log.records import check_agent_id
-    from headwater.recovery.history.time_travel import at
+    from headwater.recovery.history.time_travel import select
 
     check_agent_id(agent_id)
     with reading() as recovery:
-        found = recovery.recover(agent_id) if moment is None else at(recovery, agent_id, moment)
+        found = select(recovery, agent_id, **past).recovered if past else recovery.recover(agent_id)
     for warning in found.warnings:
         say(warning)
     return found
@@ -480,23 +493,38 @@ def _entry_json(entry: Entry) -> dict[str, Any]:
 
 @click.command(cls=MomentCommand)
 @agent_argument()
-@click.argument("a", metavar="A", type=MOMENT)
-@click.argument("b", metavar="B", type=MOMENT)
+@click.argument("moments", metavar="[A] [B]", type=MOMENT, nargs=-1)
+@step_and_label_options(multiple=True)
 @click.option("--long", is_flag=True, help="Show values in full.")
 @json_option
-def diff(agent_id: str, a: Any, b: Any, long: bool, as_json: bool) -> Exit:
+def diff(
+    agent_id: str,
+    moments: tuple[Any, ...],
+    step: tuple[int, ...],
+    label: tuple[str, ...],
+    long: bool,
+    as_json: bool,
+) -> Exit:
     """Show what changed in an agent's state.
 
     Compares the states at A and B: each a version (42), a time (2026-03-01T09:00, or "10m ago"), or
-    the id of a checkpoint or snapshot. Exits with 0 if they are the same, with 1 if they differ.
+    the id of a checkpoint or snapshot. --step and --label can replace one or both; the older state
+    then comes first. Exits with 0 if the states are the same, with 1 if they differ.
     """
     from headwater.log.records import check_agent_id
-    from headwater.recovery.history.time_travel import at
+    from headwater.recovery.history.time_travel import select
     from headwater.state.compare import compare
 
+    given: dict[str, tuple[Any, ...]] = {"moment": moments, "step": step, "label": label}
+    choices = [{name: value} for name, values in given.items() for value in values]
+    if len(choices) != 2:
+        raise click.UsageError("name two states, each by a moment, --step or --label")
     check_agent_id(agent_id)
     with reading() as recovery:
-        before, after = at(recovery, agent_id, a), at(recovery, agent_id, b)
+        states = [select(recovery, agent_id, **choice).recovered for choice in choices]
+    if step or label:  # the order among options and arguments is not known
+        states.sort(key=lambda state: state.version)
+    before, after = states
     documents = before.agent.document, after.agent.document
     found = compare(*documents, before=before.version, after=after.version)
     for warning in dict.fromkeys(before.warnings + after.warnings):

@@ -120,6 +120,24 @@ def extend_partly(agent: FoldedAgent, snapshot: Snapshot, version: int) -> None:
     agent.head = msgspec.structs.replace(agent.head, version=version)
 
 
+def each_version(agent: FoldedAgent, snapshot: Snapshot) -> Iterator[FoldedAgent]:
+    """Like :func:`extend_agent`, but yields the agent at each version of the increment. If that
+    does not have one patch for each version, only its last version is yielded.
+
+    Before the last version, the agent's head is as after :func:`extend_partly`.
+    """
+    if snapshot.change_count != snapshot.to_version - snapshot.from_version:
+        extend_agent(agent, snapshot)
+        yield agent
+        return
+    _check_start(snapshot, agent.head.version, agent.head.hash)
+    for version, patch in enumerate(split_patches(snapshot.payload), snapshot.from_version + 1):
+        apply_stored(agent, patch)
+        agent.head = msgspec.structs.replace(agent.head, version=version)
+        yield agent
+    agent.head = _head_at(snapshot)
+
+
 def _check_start(snapshot: Snapshot, version: int, chain_hash: bytes) -> None:
     """Raise :class:`InvalidState` unless an increment is intact and starts at this position."""
     check_payload(snapshot)

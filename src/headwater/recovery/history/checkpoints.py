@@ -38,11 +38,14 @@ from headwater.log.records import StateChange, parse
 from headwater.log.snapshots.encoding import IndexEntry
 from headwater.recovery.index import IndexPartition, read_newest
 from headwater.recovery.recover import Recovery
+from headwater.state.values.previews import clipped
 
 RESTORES = "restores"
 """Before a restore, a checkpoint is made of the current version. This key in its metadata has the
 version that was restored.
 """
+_LABELS_SHOWN = 10
+_LABEL_LENGTH = 60
 
 
 def list_checkpoints(
@@ -56,18 +59,28 @@ def list_checkpoints(
     not list them.
     """
     held = _read_checkpoints(recovery, agent_id, until)
-    stored = held.decoded()
-    kept = [checkpoint for checkpoint in stored if not checkpoint.deleted]
-    if held.head.exists and (deletion := held.deletion()) is not None:
-        # The id was deleted and exists again. The older checkpoints are this agent's only if a
-        # restore has brought the deleted agent back.
-        later = [checkpoint for checkpoint in kept if checkpoint.version >= deletion.version]
-        is_undone = any(deletion.is_undone_by(checkpoint.checkpoint_id) for checkpoint in stored)
-        if not is_undone and not _restores_before(later, deletion.version):
-            kept = later
+    first = _first_own_version(held)
+    kept = [each for each in held.decoded() if not each.deleted and each.version >= first]
     # The sort is stable: of several with one sequence, the last written comes first in the result.
     kept.sort(key=lambda checkpoint: checkpoint.sequence)
     return kept[::-1]
+
+
+def first_own_version(recovery: Recovery, agent_id: str) -> int:
+    """The version of the deletion after which a new agent has taken the id; otherwise 0."""
+    return _first_own_version(_read_checkpoints(recovery, agent_id, None))
+
+
+def _first_own_version(held: _AgentCheckpoints) -> int:
+    deletion = held.deletion()
+    if deletion is None or not held.head.exists:
+        return 0
+    # The id was deleted and exists again. The older versions are this agent's only if a restore has
+    # brought the deleted agent back.
+    stored = held.decoded()
+    later = [each for each in stored if not each.deleted and each.version >= deletion.version]
+    is_undone = any(deletion.is_undone_by(checkpoint.checkpoint_id) for checkpoint in stored)
+    return 0 if is_undone or _restores_before(later, deletion.version) else deletion.version
 
 
 def _restores_before(checkpoints: Iterable[Checkpoint], version: int) -> bool:
@@ -93,6 +106,26 @@ def find_checkpoint(
         raise PointNotFound(f"agent {agent_id!r}: checkpoint {checkpoint_id!r} {why}")
     state = held.states.get(checkpoint_id)
     return checkpoint, None if state is None else decode_state(state)
+
+
+def labelled_checkpoint(recovery: Recovery, agent_id: str, label: str) -> Checkpoint:
+    """The newest listed checkpoint with a label.
+
+    Raises :class:`AgentNotFound`, and :class:`PointNotFound`, which names the labels that exist.
+    """
+    checkpoints = list_checkpoints(recovery, agent_id)
+    for checkpoint in checkpoints:
+        if checkpoint.label == label:
+            return checkpoint
+    labels = list(dict.fromkeys(each.label for each in checkpoints if each.label))
+    shown = ", ".join(repr(clipped(each, _LABEL_LENGTH)) for each in labels[:_LABELS_SHOWN])
+    if len(labels) > _LABELS_SHOWN:
+        shown += f" and {len(labels) - _LABELS_SHOWN} older ones"
+    existing = f"its labels are {shown}" if labels else "none of its checkpoints has a label"
+    raise PointNotFound(
+        f"agent {agent_id!r} has no checkpoint with the label {clipped(label, _LABEL_LENGTH)!r}: "
+        f"{existing}"
+    )
 
 
 def before_last_restore(recovery: Recovery, agent_id: str) -> Checkpoint:

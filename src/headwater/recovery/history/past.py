@@ -8,6 +8,7 @@ snapshot reader.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -19,18 +20,21 @@ from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
 from headwater.log.snapshots.integrity import (
     VERIFICATION_ERRORS,
     check_payload,
+    each_version,
     extend_agent,
     extend_partly,
     start_agent,
 )
 from headwater.log.snapshots.reader import MISSING, SnapshotReader
 from headwater.recovery.chains import SnapshotChain, chains_from_keys, walk_back
-from headwater.state.model import new_document
+from headwater.state.model import Document, new_document
 
 Accept = Callable[[Snapshot], bool]
 """Says whether a snapshot is early enough. It must accept every snapshot that is older than one
 that it accepts.
 """
+Visit = Callable[[FoldedAgent], object]
+"""Receives the agent at each version that is folded. The next version changes it in place."""
 
 
 class EventLog(Protocol):
@@ -182,6 +186,80 @@ class Past:
             raise Missing("no snapshot from that time is kept")
         return found.point
 
+    def versions_back[T](
+        self, view: Callable[[Document], T], oldest: int = 1
+    ) -> Iterator[tuple[int, T]]:
+        """The kept versions from the newest down to ``oldest``, each with ``view`` of its state.
+
+        A chain of snapshots is read only when the caller reaches it. Raises :class:`Missing` if the
+        newest version is unknown.
+        """
+        seen: dict[int, T] = {}
+
+        def visit(agent: FoldedAgent) -> None:
+            seen[agent.head.version] = view(agent.document)
+
+        def take(below: int) -> list[tuple[int, T]]:
+            wanted = sorted((each for each in seen if oldest <= each < below), reverse=True)
+            taken = [(version, seen[version]) for version in wanted]
+            seen.clear()
+            return taken
+
+        point = self._at_indexed_head()
+        visit(point.agent)
+        below, until = point.version, self.position
+        yield from take(self._fold_events(point, until=None, visit=visit).version + 1)
+        # Each round visits the versions below `below`, whose events are before the offset `until`.
+        while below > oldest:
+            for chain in self.chains():
+                if chain.first < below and (start := self._visit_chain(chain, below, until, visit)):
+                    yield from take(below)
+                    below, until = chain.first, start.events_offset
+                if below <= oldest:
+                    return
+            self._visit_events(self._genesis(), below, until, visit)
+            if seen:
+                yield from take(below)
+                return
+            # Checkpoints and deleted agents have snapshots that the index does not lead to.
+            if not self.search():
+                return
+
+    def _visit_chain(
+        self, chain: SnapshotChain, below: int, until: int, visit: Visit
+    ) -> Snapshot | None:
+        """Visit the versions of a chain, and those up to ``below`` that only events have. Returns
+        its full snapshot; None if the chain cannot be used.
+        """
+        try:
+            full = self.read(chain.pointers[0])
+            point = Point(start_agent(full), full.events_offset)
+        except VERIFICATION_ERRORS as error:
+            if getattr(error, "check", "") != MISSING:
+                self.warnings.append(str(error))
+            return None
+        self.reader.read_ahead(chain.pointers[1:])
+        if not self._is_connected(chain, following=None):
+            return None
+        visit(point.agent)
+        for pointer in chain.pointers[1:]:
+            try:
+                snapshot = self.read(pointer)
+                for agent in each_version(point.agent, snapshot):
+                    visit(agent)
+            except VERIFICATION_ERRORS as error:
+                self.warnings.append(str(error))
+                break
+            self._move_to(point, snapshot)
+        self._visit_events(point, below, until, visit)
+        return full
+
+    def _visit_events(self, point: Point, below: int, until: int, visit: Visit) -> None:
+        """Visit the versions between ``point`` and ``below``, as far as their events are kept."""
+        if point.version < below - 1:
+            with suppress(Missing):
+                self._fold_events(point, until, below - 1, visit)
+
     def _genesis(self) -> Point:
         return Point(new_agent(self.agent_id), 0)
 
@@ -316,7 +394,13 @@ class Past:
         point.next_offset = snapshot.events_offset
         point.created_at = snapshot.created_at
 
-    def _fold_events(self, point: Point, until: int | None, version: int | None = None) -> Point:
+    def _fold_events(
+        self,
+        point: Point,
+        until: int | None,
+        version: int | None = None,
+        visit: Visit = lambda _: None,
+    ) -> Point:
         """Fold events up to before offset ``until`` (None: to the end), or until the agent is at
         ``version``. Raises :class:`Missing` if events of the agent may have been deleted.
         """
@@ -343,6 +427,7 @@ class Past:
             # the deleted events include none of this agent's.
             if admission is Admission.ADMITTED and change.kind != "CLAIM":
                 is_gapless = True
+                visit(agent)
             if version is not None and point.version == version:
                 point.next_offset = offset + 1
                 return point

@@ -1,4 +1,4 @@
-"""Time travel: an agent's verified state at a version, time, checkpoint or snapshot."""
+"""Time travel: an agent's verified state at a version, time, step, checkpoint or snapshot."""
 
 from __future__ import annotations
 
@@ -7,18 +7,20 @@ import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
-from headwater.config.convert import as_moment
+from headwater.config.convert import as_count, as_moment
 from headwater.diagnostics.text import Content
 from headwater.errors import (
     AgentNotFound,
+    ConfigError,
     HeadwaterError,
     InvalidState,
     PointNotFound,
     UndecodableRecord,
     Unprovable,
+    describe,
 )
 from headwater.kafka.offsets import offset_of
 from headwater.log.checkpoints import Checkpoint, CheckpointState
@@ -26,9 +28,14 @@ from headwater.log.fold import OUTSIDE, VERSIONED, Admission, Head, admit, advan
 from headwater.log.records import parse
 from headwater.log.snapshots.encoding import Pointer
 from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
-from headwater.recovery.history.checkpoints import find_checkpoint
+from headwater.recovery.history.checkpoints import (
+    find_checkpoint,
+    first_own_version,
+    labelled_checkpoint,
+)
 from headwater.recovery.history.past import Missing, Past, Point
 from headwater.recovery.history.replaced import find_replaced
+from headwater.recovery.history.steps import SearchBounds, find_step, is_of_earlier_agent
 from headwater.recovery.recover import Recovered, Recovery
 from headwater.state.model import check_structure, invalid_state, state_hash
 
@@ -50,6 +57,11 @@ class PastState:
 
     recovered: Recovered
     checkpoint: Checkpoint | None = None
+
+    @property
+    def moment(self) -> int | str:
+        """A moment that selects this state again, whatever the agent does meanwhile."""
+        return self.recovered.version if self.checkpoint is None else self.checkpoint.checkpoint_id
 
     def check_usable(self) -> None:
         """Raise :class:`InvalidState` if no agent can be restored to this state.
@@ -102,8 +114,7 @@ def travel(recovery: Recovery, agent_id: str, moment: Moment) -> PastState:
     is_before_first_record = point.agent.head.sequence == 0 and point.version == 0
     if isinstance(moment, datetime) and is_before_first_record:
         raise finder.not_found(moment, "it did not exist yet")
-    for warning in past.warnings:
-        log.warning("agent %s: %s", agent_id, Content(warning))
+    _log_warnings(agent_id, past.warnings)
     return PastState(
         recovered=Recovered(
             types=recovery.types,
@@ -119,6 +130,95 @@ def travel(recovery: Recovery, agent_id: str, moment: Moment) -> PastState:
         ),
         checkpoint=checkpoint,
     )
+
+
+def select(
+    recovery: Recovery,
+    agent_id: str,
+    moment: Moment | None = None,
+    *,
+    step: int | None = None,
+    label: str | None = None,
+) -> PastState:
+    """Like :func:`travel`, to one of a moment, a step and the label of a checkpoint."""
+    match moment, step, label:
+        case _, None, None if moment is not None:
+            return travel(recovery, agent_id, moment)
+        case None, _, None if step is not None:
+            return _travel_to_step(recovery, agent_id, as_count(step, "step"))
+        case None, None, _ if label is not None:
+            return _travel_to_label(recovery, agent_id, label)
+    raise ConfigError("pass exactly one of a moment (such as a version), step= and label=")
+
+
+def _travel_to_label(recovery: Recovery, agent_id: str, label: object) -> PastState:
+    if not isinstance(label, str) or not label:
+        raise ConfigError(f"label: cannot use {describe(label)}; expected a checkpoint's label")
+    try:
+        checkpoint = labelled_checkpoint(recovery, agent_id, label)
+    except PointNotFound:
+        _check_not_erased(recovery, agent_id)
+        raise
+    found = travel(recovery, agent_id, checkpoint.checkpoint_id)
+    # The list of checkpoints knows only the id's last deletion.
+    deletion = recovery.deletions.last(agent_id)
+    if deletion is not None and checkpoint.version < deletion.version:
+        past = past_of(recovery, agent_id)
+        with suppress(Missing):
+            if is_of_earlier_agent(past, checkpoint.version, deletion.version):
+                raise PointNotFound(
+                    f"agent {agent_id!r}: the checkpoint with that label is from before an earlier "
+                    f"deletion of the id; to read it anyway, pass {checkpoint.checkpoint_id!r}"
+                )
+    return found
+
+
+def _travel_to_step(recovery: Recovery, agent_id: str, step: int) -> PastState:
+    if step < 0:
+        raise ConfigError(f"step: cannot use {step}; steps start at 0")
+    started = time.perf_counter()
+    finder = _MomentFinder(recovery, agent_id)
+    past, bounds = finder.past, _search_bounds(recovery, agent_id)
+    try:
+        version = find_step(past, step, bounds)
+    except (Missing, Unprovable) as error:
+        _check_not_erased(recovery, agent_id)
+        raise finder.unavailable(f"step {step}", str(error)) from error
+    # The search only chooses the version. Its state is proved like any other.
+    found = at(recovery, agent_id, version)
+    if found.agent.document["step"] != step:
+        raise Unprovable(
+            f"agent {agent_id!r}: its records disagree on the step of version {version}"
+        )
+    warnings = [each for each in dict.fromkeys(past.warnings) if each not in found.warnings]
+    _log_warnings(agent_id, warnings)
+    seconds = time.perf_counter() - started
+    return PastState(
+        recovered=replace(found, warnings=(*found.warnings, *warnings), seconds=seconds)
+    )
+
+
+def _search_bounds(recovery: Recovery, agent_id: str) -> SearchBounds:
+    deletion = recovery.deletions.last(agent_id)
+    if deletion is None:
+        return SearchBounds()
+    if deletion.erases or first_own_version(recovery, agent_id):
+        return SearchBounds(oldest=deletion.version + 1)
+    erasure = recovery.deletions.last(agent_id, erasing=True)
+    erased = 0 if erasure is None else erasure.version
+    return SearchBounds(oldest=erased + 1, deletion=deletion.version)
+
+
+def _check_not_erased(recovery: Recovery, agent_id: str) -> None:
+    """Raise :class:`AgentNotFound` if no agent has had the id since its erasure."""
+    indexed = recovery.lookup(recovery.partition_of(agent_id), agent_id.encode())
+    with suppress(PointNotFound):
+        recovery.deletions.check_readable(agent_id, 0, indexed)
+
+
+def _log_warnings(agent_id: str, warnings: Sequence[str]) -> None:
+    for warning in warnings:
+        log.warning("agent %s: %s", agent_id, Content(warning))
 
 
 def last_state(recovery: Recovery, agent_id: str, version: int) -> Recovered | None:
@@ -378,15 +478,17 @@ class _MomentFinder:
 
     def not_found(self, moment: Moment, why: str) -> PointNotFound | AgentNotFound:
         """The error for a moment that is not kept. Names the oldest state that is."""
+        what = {int: "version", str: "point"}.get(type(moment), "time")
+        shown = moment.isoformat() if isinstance(moment, datetime) else repr(moment)
+        return self.unavailable(f"{what} {shown}", why)
+
+    def unavailable(self, what: str, why: str) -> PointNotFound | AgentNotFound:
+        """Like :meth:`not_found`, for a point that ``what`` describes."""
         past = self.past
         if past.is_unknown():
             return AgentNotFound(f"agent {past.agent_id!r} is not in the log")
-        what = {int: "version", str: "point"}.get(type(moment), "time")
-        shown = moment.isoformat() if isinstance(moment, datetime) else repr(moment)
         oldest = self._describe_oldest()
-        return PointNotFound(
-            f"agent {past.agent_id!r}: {what} {shown} is not available: {why}. {oldest}"
-        )
+        return PointNotFound(f"agent {past.agent_id!r}: {what} is not available: {why}. {oldest}")
 
     def _describe_oldest(self) -> str:
         """A sentence for an error message that says how far back the agent's past is kept."""
