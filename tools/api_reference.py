@@ -28,6 +28,7 @@ arguments, and it says more about each entry that is marked with †.
 a `Transaction`. With asyncio, a call needs `await` or `async for` where its entry says so."""
 
 TASKS = {
+    "Write a loop": "loop",
     "Write a function": "function FunctionContext Saga Cancelled Failed | AGAIN Again "
     "AsyncFunctionContext",
     "Run a node": "host | EmbeddedNode",

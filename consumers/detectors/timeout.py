@@ -4,7 +4,7 @@ Nodes abandon steps at their deadline. This detector finds the cases that a node
 
 - a step that continues long after its deadline;
 - an agent whose steps timed out several times in a row, so that further restarts do not help;
-- a version that has not changed for much longer than usual.
+- a version that has not changed for much longer than usual, apart from the step in progress.
 
 Steps are measured by the node's own clock. Pure.
 """
@@ -280,7 +280,8 @@ def _repeated_timeouts(
 def _stalled_version(
     process: NodeProcess, report: AgentReport, pace: VersionPace
 ) -> Finding | None:
-    stalled_ms = pace.stalled_ms(process.beat.sent_at, process.read_s)
+    # The step in progress does not count, since its own deadline limits it.
+    stalled_ms = pace.stalled_ms(report.step_started_at or process.beat.sent_at, process.read_s)
     if not stalled_ms or report.state is not AgentMode.RUNNING:
         return None
     return _finding(

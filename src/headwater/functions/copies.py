@@ -7,7 +7,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from headwater.errors import CodeMismatch, ConfigError
-from headwater.functions.inputs import from_json, is_json
+from headwater.functions.inputs import converted_task, is_json
 from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.replay import Replay
 from headwater.producer.effects.call_inputs import digest_of
@@ -81,11 +81,7 @@ class TurnCopies:
         if digest == digest_of(task):
             with suppress(CodeMismatch):
                 return types.strict().load(stored)
-        try:
-            converted = from_json(task, annotation)
-        except ValueError as problem:
-            raise ConfigError(f"the task does not fit its annotation: {problem}") from None
-        if is_json(converted):
+        if (converted := converted_task(task, annotation)) is None:
             return task
         stored = types.store(converted, ("task",))[0]
         self._journal.set_entry(TASK, Stored([digest_of(task), stored]))

@@ -4,51 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Sequence
-from datetime import timedelta
+from collections.abc import Callable
 from functools import partial
-from typing import Any, ClassVar, NoReturn, overload
+from typing import Any, NoReturn, overload
 
 from headwater.concurrency.threads import current_caller, in_thread
-from headwater.errors import CodeMismatch, ConfigError, describe
+from headwater.errors import CodeMismatch, ConfigError
 from headwater.functions.call_sites import clauses_of
 from headwater.functions.checks.clocks import clock_watch
 from headwater.functions.checks.own_code import OwnCode
 from headwater.functions.checks.timers import refuse_timers
 from headwater.functions.context import AsyncFunctionContext, FunctionContext
+from headwater.functions.decorated import DecoratedAgent, check_options, is_async, members_of
 from headwater.functions.replay import Replay, at_once
 from headwater.functions.rollback import revert_upgrade
-from headwater.functions.signatures import annotated_classes, task_annotation
+from headwater.functions.signatures import task_annotation
 from headwater.functions.turn import FunctionTurn
 from headwater.node.hosted import HostedAgent, ReplayedAgent
 from headwater.producer.sessions.session import Session
 from headwater.producer.steps.session_control import SessionControl
-from headwater.state.runtime.lifecycle import Done, Failed
-
-_OPTIONS = frozenset(HostedAgent.__annotations__) - {"hw", "continues_after_clean_up"}
 
 
-class _AnnotatedTypes:
-    """A function's ``types``. They are read late, since an annotation may name a later class."""
-
-    def __init__(self, named: Sequence[Any]) -> None:
-        if not isinstance(named, list | tuple | set):
-            raise ConfigError("types must be a list of classes, as in types=[Plan]")
-        self._named, self._all = named, list[Any]()
-        self._is_read = False
-
-    def __get__(self, _: object, cls: type[_FunctionAgent]) -> list[Any]:
-        if not self._is_read:
-            found = [each for each in annotated_classes(cls.body) if each not in (Done, Failed)]
-            self._all, self._is_read = [*self._named, *found], True
-        return self._all
-
-
-class _FunctionAgent(ReplayedAgent):
-    body: ClassVar[Callable[..., Any]]
-    takes_task: ClassVar[bool]
-    deadline = timedelta(minutes=10)
-
+class _FunctionAgent(DecoratedAgent, ReplayedAgent):
     def __init__(self, *given: object) -> None:
         if given:
             raise ConfigError(
@@ -135,28 +112,9 @@ def function(body: Any = None, /, **options: Any) -> Any:
       turn, but first stops for a decision if the clean-up made calls.
     - The rules for a stopped turn are in :mod:`headwater.functions.chat.turn_stop`.
     """
-    if unknown := sorted(options.keys() - _OPTIONS):
-        raise ConfigError(f"a function has no option {unknown[0]}=; it has {sorted(_OPTIONS)}")
+    check_options("function", options, DecoratedAgent.OPTIONS)
     if body is None:
         return partial(function, **options)
-    is_generator = inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)
-    if is_generator or not hasattr(inspect.unwrap(body), "__code__"):
-        raise ConfigError(f"expected a function without `yield`, not {describe(body)}")
+    members = members_of(body, options, first="ctx")
     clauses_of(inspect.unwrap(body).__code__.co_filename)  # before a deploy replaces it
-    members = {name: getattr(body, name) for name in ("__module__", "__qualname__", "__doc__")}
-    members |= options | {"body": staticmethod(body), "takes_task": _takes_task(body)}
-    members["types"] = _AnnotatedTypes(options.get("types", ()))
-    is_async = any(map(inspect.iscoroutinefunction, (body, inspect.unwrap(body))))
-    return type(body.__name__, (_AsyncFunction if is_async else _PlainFunction,), members)
-
-
-def _takes_task(body: Callable[..., Any]) -> bool:
-    for given in ((None, None), (None,)):
-        try:
-            inspect.signature(body).bind(*given)
-        except TypeError:
-            continue
-        return len(given) == 2
-    raise ConfigError(
-        f"{body.__name__} must take (ctx, task) or (ctx); put more values in the task"
-    )
+    return type(body.__name__, (_AsyncFunction if is_async(body) else _PlainFunction,), members)

@@ -8,6 +8,7 @@ from typing import Any, Union, get_args, get_origin
 
 import msgspec
 
+from headwater.errors import ConfigError
 from headwater.state.values.objects import MODELS, classes_in, family_of
 
 
@@ -18,6 +19,17 @@ def is_json(value: Any) -> bool:
     if type(value) is list:
         return all(map(is_json, value))
     return value is None or type(value) in (str, int, float, bool)
+
+
+def converted_task(task: Any, annotation: Any) -> Any:
+    """A task that came as JSON, with its annotated classes; None if it needs no conversion."""
+    if task is None or not is_json(task):
+        return None
+    try:
+        converted = from_json(task, annotation)
+    except ValueError as problem:
+        raise ConfigError(f"the task does not fit its annotation: {problem}") from None
+    return None if is_json(converted) else converted
 
 
 def from_json(value: Any, annotation: Any) -> Any:

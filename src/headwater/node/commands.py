@@ -39,7 +39,7 @@ from headwater.node.ownership.handover import Handover
 from headwater.node.ownership.replicas import WarmReplicas
 from headwater.node.ownership.route_checks import OTHER_LIFE
 from headwater.node.steps.agent_slot import NEVER, AgentSlot
-from headwater.node.steps.safe_interrupt import as_calls_end, is_in_call
+from headwater.node.steps.safe_interrupt import as_calls_end, as_loops_end, is_in_call
 from headwater.producer.publish.markers import Sent, new_note, send_notes
 from headwater.producer.sessions.current import current_agent
 from headwater.recovery import Recovered
@@ -143,15 +143,27 @@ class CommandExecutor:
         self._tasks.run_all([lambda slot=slot: task(slot) for slot in slots], _LONGEST_S)  # type: ignore[misc]
 
     def _interruptible(
-        self, command: Command, reply: ReplyStream, slots: list[AgentSlot]
+        self, command: Command, reply: ReplyStream, slots: list[AgentSlot], grace_s: float = 0.0
     ) -> Iterator[list[AgentSlot]]:
-        """The agents whose steps a command may interrupt: for a person, all classes at once. A
-        recovery gets an agent that is in a call when that has ended, unless ``wait_s`` has passed.
+        """The agents whose steps a command may interrupt, after the caller's own ``grace_s``.
+
+        A loop first gets time to end by itself: its node's grace time from a person, and from a
+        recovery as long as its deadline allows, unless ``wait_s`` has passed.
         """
-        if not command.failure_id:
-            yield from self._after_function_calls(reply, slots)
-            return
-        until_s = suspended_clock() + number(command.arguments, "wait_s", NEVER)
+        now_s = suspended_clock()
+        if command.failure_id:
+            until_s = now_s + number(command.arguments, "wait_s", NEVER)
+            after_calls = partial(self._after_calls, command, reply, until_s)
+        else:
+            until_s = now_s + self._host.loop_grace_s - grace_s
+            after_calls = partial(self._after_function_calls, reply)
+        for some in as_loops_end(self._host, slots, until_s, reply.wait_until):
+            yield from after_calls(some)
+
+    def _after_calls(
+        self, command: Command, reply: ReplyStream, until_s: float, slots: list[AgentSlot]
+    ) -> Iterator[list[AgentSlot]]:
+        """A recovery gets an agent that is in a call when that has ended, or never."""
 
         def is_spared(slot: AgentSlot) -> bool:
             return is_in_call(slot) and suspended_clock() < until_s
@@ -172,8 +184,9 @@ class CommandExecutor:
     def _after_function_calls(
         self, reply: ReplyStream, slots: list[AgentSlot]
     ) -> Iterator[list[AgentSlot]]:
-        """A function's call gets time to return. Otherwise its ``check`` could find nothing just
-        before the request takes effect, and no saga would undo it.
+        """A person gets all classes at once, but a function's call gets time to return. Otherwise
+        its ``check`` could find nothing just before the request takes effect, and no saga would
+        undo it.
         """
         until_s = suspended_clock() + _FUNCTION_CALL_S
 
@@ -351,7 +364,7 @@ class CommandExecutor:
                 reply.add(outcome.result())
 
         # All are held first, or each would hand its place or its thread to the next.
-        for slots in self._interruptible(command, reply, self._slots(command, reply)):
+        for slots in self._interruptible(command, reply, self._slots(command, reply), grace_s):
             with host.hold_all(slots, 0.0):
                 release_all(slots)
 
@@ -376,14 +389,14 @@ class CommandExecutor:
     def _migrate(self, command: Command, reply: ReplyStream) -> None:
         target = str(command.arguments.get("target", ""))
         grace_s = number(command.arguments, "grace_s", _GRACE_S)
-        for slots in self._interruptible(command, reply, self._slots(command, reply)):
+        for slots in self._interruptible(command, reply, self._slots(command, reply), grace_s):
             for result in self._handover.move_to(target, slots, grace_s, command):
                 reply.add(result)
 
     def _drain(self, command: Command, reply: ReplyStream) -> None:
         """Move all agents to other nodes; then end, unless ``stay`` is given."""
         grace_s = number(command.arguments, "grace_s", _GRACE_S)
-        for slots in self._interruptible(command, reply, self._host.begin_drain()):
+        for slots in self._interruptible(command, reply, self._host.begin_drain(), grace_s):
             for result in self._handover.distribute(slots, grace_s, command):
                 reply.add(result)
         if not command.arguments.get("stay"):
@@ -588,11 +601,11 @@ class CommandExecutor:
 def owned_hash(
     host: AgentHost, slot: AgentSlot, timeout_s: float, *, spares_turns: bool = False
 ) -> AgentResult:
-    """Version and hash of an agent's acknowledged state, between two steps. A held function ends
-    its step and is rerun, so a routine check ``spares_turns``.
+    """Version and hash of an agent's acknowledged state, between two steps. A held function or
+    loop ends its step and is rerun, so a routine check ``spares_turns``.
     """
-    if spares_turns and slot.kind.is_replayed and slot.stepping:
-        raise CommandRefused("its function is running")
+    if spares_turns and (slot.kind.is_replayed or slot.kind.is_loop) and slot.stepping:
+        raise CommandRefused(f"its {'loop' if slot.kind.is_loop else 'function'} is running")
     with host.hold(slot, timeout_s) as ended:
         if not ended:
             raise CommandRefused("its step has not ended in time")

@@ -144,7 +144,7 @@ class DevelopmentNode:
                     waits_for(obstacle)
                     spared_s[slot] = now_s
                     limit = limit if stop.is_set() else PolledTimeout(_LEAVE_S)
-                elif now_s > spared_s[slot] + _STEP_S:
+                elif now_s > spared_s[slot] + (host.loop_grace_s if slot.kind.is_loop else _STEP_S):
                     self._interrupt(slot)
             time.sleep(_POLL_S)
         for effect in filter(None, map(_open_effect, spared_s)):

@@ -102,7 +102,8 @@ def host(
     for each in given:
         if not (isinstance(each, type) and issubclass(each, HostedAgent)):
             raise ConfigError(
-                f"host() takes a @headwater.function or a HostedAgent class, not {describe(each)}"
+                "host() takes a @headwater.function, a @headwater.loop or a HostedAgent class, "
+                f"not {describe(each)}"
             )
     as_address(listen, "listen")
     options = NodeSettings(

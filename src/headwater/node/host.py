@@ -37,7 +37,14 @@ from headwater.lifecycle.step_failures import FailureAction, FailureStreak, Fail
 from headwater.log.fold import Head
 from headwater.log.lifecycle.causes import NO_ROOM, PERSON, Cause
 from headwater.node.background import TaskPool
-from headwater.node.hosted import DONE, AgentKind, HostedAgent, ReplayedAgent, by_every_name
+from headwater.node.hosted import (
+    DONE,
+    AgentKind,
+    HostedAgent,
+    LoopAgent,
+    ReplayedAgent,
+    by_every_name,
+)
 from headwater.node.limits.permit_waits import deferral_s
 from headwater.node.limits.queue_places import QueuePlaces
 from headwater.node.outbox import Outbox
@@ -47,6 +54,7 @@ from headwater.node.schedules import BlockedSchedules, built_in_kinds
 from headwater.node.steps.agent_run import AgentRun
 from headwater.node.steps.agent_slot import AgentSlot
 from headwater.node.steps.drivers import AsyncStepDriver, ThreadStepDriver
+from headwater.node.steps.loop_call import LoopCall
 from headwater.node.steps.route_hold import RouteHold
 from headwater.node.wiring import HostWiring
 from headwater.producer.ownership.heartbeats import HeartbeatTracker
@@ -61,6 +69,7 @@ log = logging.getLogger("headwater.node")
 
 RECLAIM_TIMEOUT_S = 100.0
 _STOP_GRACE_S = 5.0
+_LONGEST_LOOP_GRACE_S = 20.0  # within the time for which a command's caller waits by default
 _DRAINING = f"the node accepts no agents: it is {NodeMode.DRAINING.value}"
 
 
@@ -85,6 +94,7 @@ class AgentHost:
         *,
         threads: int = 32,
         max_agents: int = 0,
+        grace_s: float = _STOP_GRACE_S,
     ) -> None:
         self.client = client
         self.life = lifecycle_of(client)
@@ -96,6 +106,8 @@ class AgentHost:
         # The failures for which the node is read-only; "" for a person's command.
         self.frozen_for: set[str] = set()
         self.max_agents = max_agents
+        self.loop_grace_s = min(max(grace_s, _STOP_GRACE_S), _LONGEST_LOOP_GRACE_S)
+        """How long a command waits for a loop to end by itself."""
         self.step_rates: dict[str, float] = {}  # per second, of throttled kinds
         self.slots: dict[str, AgentSlot] = {}
         # For the heartbeats: agents to report as gone, and those to report again.
@@ -385,9 +397,17 @@ class AgentHost:
         agent = kind.cls()
         if isinstance(agent, ReplayedAgent):
             agent.slot, agent.refuses_clock = slot, self.refuses_clock
+        if isinstance(agent, LoopAgent):
+            agent.new_call = partial(self._new_loop_call, slot)
         if not hasattr(type(agent), "hw"):
             vars(agent).setdefault("hw", self.client)
         return agent
+
+    def _new_loop_call(self, its_slot: ref[AgentSlot], session: Session) -> LoopCall:
+        slot = its_slot()
+        if slot is None or (run := slot.run) is None or run.session is not session:
+            raise SessionClosed(f"agent {session.agent_id!r} was stopped before its step")
+        return LoopCall(self, slot, run)
 
     def _claim_failed(self, slot: AgentSlot, error: HeadwaterError, *, again: bool) -> ClaimResult:
         # A newly elected leader may report an end of the log before this process's own claim: an
@@ -533,11 +553,12 @@ class AgentHost:
 
     # The end of steps.
 
-    def abandon(self, slot: AgentSlot, error: HeadwaterError) -> None:
-        """End the agent's run and any step in progress; the agent is claimed again later."""
-        run = slot.abandon()
-        if run is not None:
-            self._end_runs([(slot, run)], error)
+    def abandon(self, slot: AgentSlot, error: HeadwaterError, run: AgentRun | None = None) -> None:
+        """End the agent's run, or only ``run`` if given, and any step in progress. The agent is
+        claimed again later.
+        """
+        if (ended := slot.abandon(run)) is not None:
+            self._end_runs([(slot, ended)], error)
 
     def abandon_all(self, error: HeadwaterError) -> list[Session]:
         """End the runs of all agents, quickly; returns their sessions."""
@@ -672,7 +693,8 @@ class AgentHost:
         if slot is None or slot.claiming or slot.ending is not None or route.epoch < slot.epoch:
             return
         if not route.needs_node:
-            self._tasks.submit(partial(self.release, slot, _STOP_GRACE_S, None, route.reason))
+            grace_s = self.loop_grace_s if slot.kind.is_loop else _STOP_GRACE_S
+            self._tasks.submit(partial(self.release, slot, grace_s, None, route.reason))
             return
         if (paused := route.status is RouteStatus.PAUSED) != slot.paused:
             slot.set_mode(paused=paused, reason=route.reason, cause=route.cause)

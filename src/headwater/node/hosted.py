@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
@@ -187,6 +187,13 @@ class ReplayedAgent(HostedAgent, TakesStops):
     """Whether the clock and chance pause it. To see them, its steps run under a profiler."""
 
 
+class LoopAgent(HostedAgent):
+    """The base of loops. Their steps call the body within a `LoopCall`."""
+
+    new_call: Callable[[Session], Any]
+    """Set by the node. It returns the `LoopCall` for the step in progress."""
+
+
 class DryRunEnded(Exception):
     """A dry run has come to its first operation without a record, and has not diverged."""
 
@@ -248,6 +255,7 @@ class AgentKind:
     marks: tuple[str, ...] = ()
     """The runtime entries that say which clean-ups it has."""
     is_replayed: bool = False
+    is_loop: bool = False
     continues: bool = False
     keeps_effects: bool = True
     transitions: dict[str, list[str]] = field(default_factory=dict)
@@ -257,6 +265,11 @@ class AgentKind:
     migrations: Migrations | None = None
     sources: tuple[Source, ...] = ()
     statistics: StepStatistics = field(default_factory=StepStatistics)
+
+    @property
+    def is_plain_loop(self) -> bool:
+        """Whether each running agent needs a thread of its own."""
+        return self.is_loop and not self.is_async
 
     @property
     def state_version(self) -> int | None:
@@ -285,6 +298,7 @@ class AgentKind:
             marks=self.marks,
             continues=self.continues,
             takes_stops=issubclass(self.cls, TakesStops),
+            ends_with_none=self.is_loop,
         )
 
 
@@ -316,6 +330,7 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
         max_attempts=_max_attempts(cls),
         marks=() if issubclass(cls, ReplayedAgent) else _marks(cls),
         is_replayed=issubclass(cls, ReplayedAgent),
+        is_loop=issubclass(cls, LoopAgent),
         continues=as_switch(cls.continues_after_clean_up, f"{name}.continues_after_clean_up"),
         keeps_effects=as_switch(cls.keeps_effects, f"{name}.keeps_effects"),
         former_names=former_names(cls),
@@ -450,5 +465,8 @@ def _classes(spec: str) -> list[type[HostedAgent]]:
         and each.__module__ == module.__name__
     ]
     if not found_all:
-        raise ConfigError(f"{name} defines no subclass of HostedAgent, and no @headwater.function")
+        raise ConfigError(
+            f"{name} defines no subclass of HostedAgent, and no @headwater.function or "
+            "@headwater.loop"
+        )
     return found_all

@@ -56,6 +56,7 @@ from headwater.node.fleet_follower import FleetFollower, RouteListeners
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.limits.admission import WorkAdmission
+from headwater.node.limits.loop_threads import release_surplus_loops, room_for_loops
 from headwater.node.monitoring.health import HealthEndpoint
 from headwater.node.monitoring.heartbeat_report import HeartbeatReporter
 from headwater.node.monitoring.metrics import NodeMetrics
@@ -160,11 +161,13 @@ class Node:
             self._wiring(),
             threads=settings.threads,
             max_agents=settings.max_agents,
+            grace_s=settings.grace_s,
         )
         self.fleet.kinds = frozenset(self.host.kinds_by_name)
         self.host.life.lives.kinds = {name: k.cls for name, k in self.host.kinds_by_name.items()}
         self.meter = ResourceMeter(settings.data_dir)
         self._loops = LoopThreads(self._thread_failed)
+        self._has_plain_loops = any(kind.is_plain_loop for kind in kinds.values())
         self._bars = ExitStack()  # from `let_steps_end` until the node ends
         self._add_parts(on_alive)
 
@@ -272,6 +275,8 @@ class Node:
             self._loops.start("places", partial(places.run, room, self.fleet.assignment))
             self._loops.start("labels", places.run_reads)
             self._loops.start("queued", partial(release_queued, self.host))
+        if self._has_plain_loops:
+            self._loops.start("surplus", partial(release_surplus_loops, self.host))
 
     def _executor(self) -> CommandExecutor:
         return CommandExecutor(
@@ -485,6 +490,7 @@ class Node:
             # One slow moment is not worth it: another node would follow these partitions for long.
             is_behind = self.admission.is_behind
             is_full = self._room() <= 0 or self.fleet.is_crowded(len(self.host.slots))
+            is_full = is_full or (self._has_plain_loops and room_for_loops(self.host) <= 0)
             self.reporter.saturated, was_behind = is_full or (is_behind and was_behind), is_behind
             self.reporter.limits = self.host.life.context.permits.usage()
             self.reporter.resources = self.meter.measure(

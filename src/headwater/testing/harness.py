@@ -372,7 +372,8 @@ def _as_kinds(classes: Sequence[type[HostedAgent]]) -> dict[str, AgentKind]:
     for cls in classes:
         if HostedAgent not in getattr(cls, "__mro__", ()):
             raise ConfigError(
-                f"a Harness takes a @headwater.function or a HostedAgent class, not {describe(cls)}"
+                "a Harness takes a @headwater.function, a @headwater.loop or a HostedAgent class, "
+                f"not {describe(cls)}"
             )
     return {kind.name: kind for kind in map(kind_of, classes)}
 

@@ -12,6 +12,7 @@ from headwater.config.access import SHORTEST_TOKEN, same_secret
 from headwater.config.convert import DurationLike, as_duration
 from headwater.errors import ConfigError, describe
 from headwater.log.lifecycle.waits import INTERRUPT
+from headwater.node.hosted import ReplayedAgent
 from headwater.state.ids import IdLike, as_id
 from headwater.state.runtime.child_reports import USUAL_TOPIC
 from headwater.state.runtime.lifecycle import (
@@ -133,7 +134,9 @@ class Exposed:
         name: str | None = None,
     ) -> None:
         if type(kind).__name__ == "function":
-            raise ConfigError("to expose a function, give it the decorator @headwater.function")
+            raise ConfigError(
+                "to expose a function, decorate it with @headwater.function or @headwater.loop"
+            )
         self.kind, self.task, self.name = kind, task, as_id(name or kind_name(kind), "name")
         self.topics, self.answers = _as_topics(topics, "topics"), _as_topics(answers, "answers")
         self.shown, self.reasons = ShownFields(show), _check_switch(reasons, "reasons")
@@ -161,7 +164,7 @@ class Exposed:
             self._check_chat(kind)
 
     def _check_chat(self, cls: Any) -> None:
-        if not (self.is_graph or hasattr(cls, "takes_task")):
+        if not (self.is_graph or _is_function(cls)):
             raise ConfigError("chat= needs a function or a HostedGraph itself, and not its name")
         if self.chat in self.answers:
             raise ConfigError(f"{self.chat!r} is also in answers; give the chat its own topic")
@@ -174,8 +177,8 @@ class Exposed:
         """Detects a graph by the name of its base class, since LangGraph may not be installed."""
         graph = next((each for each in cls.__mro__ if each.__name__ == "HostedGraph"), None)
         if graph is None:
-            if self.answers and not hasattr(cls, "takes_task"):
-                raise ConfigError(f"{self.name} is a class, and asks no questions; use topics=")
+            if self.answers and not _is_function(cls):
+                raise ConfigError(f"{self.name} is no function, and asks no questions; use topics=")
             return
         self.is_graph = True
         unread = self.topics.keys() - ({"input"} if cls.follow_up else set())
@@ -194,6 +197,10 @@ class Exposed:
     def agent_id(self, caller_id: IdLike | int, url_id: IdLike) -> str:
         """The id under which Python and the command line know a caller's agent."""
         return f"web:{self.name}:{_escaped(caller_id)}:{as_id(url_id, 'id')}"
+
+
+def _is_function(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, ReplayedAgent)
 
 
 def owner_of(agent_id: str) -> str | None:

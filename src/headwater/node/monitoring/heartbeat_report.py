@@ -222,7 +222,7 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
     """An AgentReport, as a dictionary for the Avro encoder."""
     epoch, version, size = slot.position()
     mode = slot.mode
-    is_limited = mode is AgentMode.WAITING and not slot.waiting
+    is_limited = mode is AgentMode.WAITING and not (slot.waiting or slot.is_idle)
     slot.note_reported_wait(is_reported=is_limited and not slot.steps)
     record = {
         "agent_id": slot.agent_id,
@@ -230,7 +230,7 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
         "epoch": epoch,
         "version": version,
         # An agent that only waits here is not to be blamed for a crash of the node.
-        "step": slot.steps or int(slot.waiting or is_limited),
+        "step": slot.steps or int(slot.waiting or mode is AgentMode.WAITING),
         "step_started_at": slot.deadline_from,
         "state": mode.value,
         "restarts": slot.restarts,

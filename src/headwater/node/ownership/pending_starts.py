@@ -46,6 +46,7 @@ from headwater.node.commands import MOST_AGENTS
 from headwater.node.fleet_follower import FleetFollower
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
+from headwater.node.limits.loop_threads import room_for_loops
 from headwater.node.limits.queue_places import FIRST_CHOICE_S
 from headwater.node.ownership.claim_rule import RouteAction, route_action
 from headwater.node.ownership.reclaim import claim_patience_s, claim_routed
@@ -249,6 +250,10 @@ class PendingStarts:
         """How many more agents of a kind the node accepts now. Thread-safe."""
         if not self._fleet.is_read:
             return 0
+        room = self._room_in_slots(kind)
+        return min(room, max(0, room_for_loops(self._host))) if kind.is_plain_loop else room
+
+    def _room_in_slots(self, kind: AgentKind) -> int:
         room, most = self._room(), self._host.max_agents or MOST_AGENTS
         reserved = math.ceil(most * _RESERVED_SHARE) if most > 2 else 0
         if room > reserved:

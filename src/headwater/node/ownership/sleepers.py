@@ -122,7 +122,20 @@ def stays_for_s(host: AgentHost, slot: AgentSlot, after_s: float = QUEUE_AFTER_S
 
 
 def return_to_queue(host: AgentHost, slots: Iterable[AgentSlot]) -> None:
-    """Give queued agents pending routes, and release them.
+    """Release those of these agents that wait for a place."""
+    make_pending(host, slots, _queued_since_ms)
+
+
+def _queued_since_ms(run: AgentRun) -> int | None:
+    waiter = None if run.place is None else run.place.waiter
+    return None if waiter is None or waiter.may_run else waiter.due_ms
+
+
+def make_pending(
+    host: AgentHost, slots: Iterable[AgentSlot], due_ms: Callable[[AgentRun], int | None]
+) -> None:
+    """Give agents that are in no step pending routes, and release them. ``due_ms`` returns since
+    when one has been due, or None if it is to stay.
 
     The routes come first, so that other nodes find the agents if this one dies in between.
     """
@@ -130,13 +143,12 @@ def return_to_queue(host: AgentHost, slots: Iterable[AgentSlot]) -> None:
     for slot in slots:
         with host.hold(slot, 0.0) as is_idle:
             run = slot.run
-            if not is_idle or run is None or run.place is None or slot.held > 1:
+            if not is_idle or run is None or slot.held > 1:
                 continue
-            waiter = run.place.waiter
-            if waiter is None or waiter.may_run or host.outbox.is_writing(slot.agent_id):
+            if (since_ms := due_ms(run)) is None or host.outbox.is_writing(slot.agent_id):
                 continue
             host.remove(slot)
-            host.outbox.queue(slot, waiter.due_ms)
+            host.outbox.queue(slot, since_ms)
             runs.append(run)
     if runs:
         host.outbox.flush()

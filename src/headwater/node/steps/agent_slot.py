@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from headwater.concurrency.clock import Clock, back_off, suspended_clock, wall_ms
@@ -67,11 +68,19 @@ class StepChecks:
     """Takes over the place of an abandoned run whose call continues, until a deadline."""
 
 
+@dataclass(slots=True)
+class _IdleLoop:
+    """A loop's wait within its step. ``wake`` makes it check whether it is to end."""
+
+    since_s: float
+    wake: Callable[[], object]
+
+
 class AgentSlot:
     """The state of one agent on this node. Only its own methods set its fields."""
 
     __slots__ = (
-        "__weakref__", "_checks", "_clock", "_earlier_s", "_is_admitted", "_is_reported",
+        "__weakref__", "_checks", "_clock", "_earlier_s", "_idle", "_is_admitted", "_is_reported",
         "_is_suspect", "_lock", "_most_attempts", "_newest_stop", "_position", "_releasing",
         "_retry_s", "_seen_stop", "_waits", "abandoned", "active_s", "agent_id", "backing_off",
         "claiming", "counted_version", "deferred_steps", "done", "end_cause", "end_reason",
@@ -100,6 +109,7 @@ class AgentSlot:
         self._earlier_s = 0.0
         """For how long the step ran before its last recorded call."""
         self._waits: PermitWaits | None = None
+        self._idle: _IdleLoop | None = None
         self.run: AgentRun | None = None
         self.abandoned: Session | None = None
         """The session of the last run, if there is no newer one."""
@@ -142,7 +152,7 @@ class AgentSlot:
     def mode(self) -> AgentMode:
         """The agent's state, as heartbeats report it."""
         if not (self.gone or self.done or self.read_only or self.paused or self.backing_off):
-            is_waiting = self.waiting or self.awaits_limit
+            is_waiting = self.waiting or self.is_idle or self.awaits_limit
             return AgentMode.WAITING if is_waiting else AgentMode.RUNNING
         if self.gone:
             return AgentMode.GONE
@@ -151,6 +161,11 @@ class AgentSlot:
         if self.read_only:
             return AgentMode.READ_ONLY
         return AgentMode.PAUSED if self.paused else AgentMode.BACKING_OFF
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it is a loop that waits within its step, so that its deadline does not count."""
+        return self._idle is not None
 
     @property
     def awaits_limit(self) -> bool:
@@ -305,8 +320,9 @@ class AgentSlot:
     def give_turn(self) -> None:
         """Let the next step begin without asking ``admit``, which has refused it before."""
         self._is_admitted = True
+        self._wake_loop()
 
-    def begin_step(self, run: AgentRun) -> float:
+    def begin_step(self, run: AgentRun, *, has_thread: bool = True) -> float:
         """Begin a step if one is due, and return 0; else the seconds until one is due, or
         :data:`NEVER` if the agent first has to change, for example to be resumed.
         """
@@ -333,7 +349,7 @@ class AgentSlot:
                 return NEVER
             if run.place is not None and needs_place(run.cycle) and not run.place.take():
                 return NEVER
-            if not (self._is_admitted or self._checks.admit(self)):
+            if not has_thread or not (self._is_admitted or self._checks.admit(self)):
                 return NEVER
             self._is_admitted, run.check = False, self._check_step
             self.step_started_s, self._earlier_s, self._most_attempts = now_s, 0.0, None
@@ -386,7 +402,7 @@ class AgentSlot:
             return took_s
 
     def note_progress(self, session: Session, *, ends_streak: bool) -> None:
-        """A function has recorded a call, so its deadline and its attempts begin anew."""
+        """A function has recorded a call, or a loop a change, so the deadline begins anew."""
         with self._lock:
             if self.run is not None and self.run.session is session and self.stepping:
                 now_s = self._clock()
@@ -394,6 +410,8 @@ class AgentSlot:
                 self.step_started_s, self.step_started_at = now_s, wall_ms()
                 if self._waits is not None:
                     self._waits.restart(now_s)
+                if self._idle is not None:
+                    self._idle.since_s = now_s
                 if ends_streak:
                     self.restarts = self.deferred_steps = 0
                     self.last_error, self.streak = "", FailureStreak()
@@ -405,18 +423,67 @@ class AgentSlot:
                 self._most_attempts = most
 
     def awaits_step_end(self, session: Session) -> bool:
-        """Whether a function should end its step before its next call."""
+        """Whether a function or a loop should end its step at the next point that allows it."""
         with self._lock:
             if (run := self.run) is None or run.session is not session:
                 return False
             is_idle = self.held or self.paused or self.read_only
             return bool(is_idle or self._checks.bars_step(self, run))
 
+    def count_step(self, run: AgentRun) -> float | None:
+        """After :meth:`note_progress`: a loop has raised ``state.step``. Returns as
+        :meth:`end_step` does.
+        """
+        with self._lock:
+            if run is not self.run:
+                return None
+            took_s, self._earlier_s, self.active_s = self._earlier_s, 0.0, self._clock()
+            self.steps += 1
+            return took_s
+
+    def clear_of_suspicion(self) -> None:
+        """Report a completed step, so that a crash of the node is not attributed to the agent."""
+        with self._lock:
+            self.steps = self.steps or 1
+
+    def pace_s(self, run: AgentRun, began_s: float) -> float:
+        """0 if a loop whose last step began then may begin the next; else how long it is to wait,
+        unless it is woken.
+        """
+        with self._lock:
+            if run is not self.run:
+                return 0.0
+            if (wait_s := began_s + self.step_interval_s - self._clock()) > 0:
+                return wait_s
+            is_admitted, self._is_admitted = self._is_admitted, False
+            return 0.0 if is_admitted or self._checks.admit(self) else _LONGEST_YIELD_S
+
+    @contextmanager
+    def idling(self, run: AgentRun, wake: Callable[[], object]) -> Iterator[None]:
+        """Surrounds a loop's wait. ``wake`` is called whenever it may have to end."""
+        with self._lock:
+            idle = _IdleLoop(self._clock(), wake)
+            if run is self.run:
+                self._idle = idle
+        try:
+            yield
+        finally:
+            with self._lock:
+                if self._idle is idle:
+                    self.extend_deadline(self._clock() - idle.since_s)
+                    self._idle = None
+
+    def _wake_loop(self) -> None:
+        if (idle := self._idle) is not None:
+            idle.wake()
+
     def is_overdue(self, now_s: float) -> bool:
         """Whether the step in progress has exceeded its deadline."""
         if not self.stepping or now_s - self.step_started_s <= self.kind.deadline_s:
             return False
         with self._lock:
+            if self.is_idle:
+                return False
             if self._waits is not None and self._awaits_permit:
                 return self._waits.stuck_s(now_s) > self.kind.deadline_s
             return now_s - self.step_started_s > self.kind.deadline_s  # a wait may have just ended
@@ -429,6 +496,8 @@ class AgentSlot:
                 self.step_started_at += round(seconds * 1000)
                 if self._waits is not None:
                     self._waits.ignore(seconds)
+                if self._idle is not None:
+                    self._idle.since_s += seconds
 
     def begin_wait(self, run: AgentRun, ticket: Ticket) -> None:
         """Stop the deadline of the step in progress, which waits for a permit."""
@@ -455,7 +524,7 @@ class AgentSlot:
         It follows a jump of the wall clock, or detectors would take the jump for a late step. It
         does so in whole seconds, since they recognise a step by this time.
         """
-        if self._awaits_permit or not (started_at := self.step_started_at):
+        if self.is_idle or self._awaits_permit or not (started_at := self.step_started_at):
             return 0
         jump_s = (wall_ms() - started_at) / 1000 - (self._clock() - self.step_started_s)
         return started_at + 1000 * round(jump_s)
@@ -497,7 +566,7 @@ class AgentSlot:
             if not self._checks.keep_place(ended, self.step_started_s + self.kind.deadline_s):
                 self._leave_place()
             self.run, self.abandoned = None, ended.session
-            ended.interrupted = self.stepping
+            ended.interrupted, self._idle = self.stepping, None
             self.stepping, self.step_started_at = False, 0
             if error is not None:
                 self.restarts += 1
@@ -607,6 +676,8 @@ class AgentSlot:
         """
         with self._lock:
             self.held += 1
+        self._wake_loop()
+        with self._lock:
             return self._lock.wait_for(lambda: not (self.stepping or self.claiming), timeout_s)
 
     def unhold(self) -> None:
@@ -632,11 +703,13 @@ class AgentSlot:
             self.read_only = self.read_only if read_only is None else read_only
             if (self.paused or self.read_only) and not self.stepping:
                 self._leave_place()
+        self._wake_loop()
 
     def throttle(self, steps_per_s: float) -> None:
         """Limit the rate of steps; 0 removes the limit."""
         with self._lock:
             self.step_interval_s = 1 / steps_per_s if steps_per_s > 0 else 0.0
+        self._wake_loop()
 
     def end_as(self, status: RouteStatus) -> None:
         """The agent takes no more steps here, and is to be released with this status."""

@@ -42,6 +42,8 @@ _BLOCKED_S = 0.25
 _THREADS_OF_RUN = _OWN_THREADS = 32
 _MOST_WAITING = 2000
 """While so many threads wait in steps, their kinds begin no further step."""
+MOST_LOOPS = 1000
+"""So many plain loops run at once. Their threads do not count towards the limit of steps."""
 _RUN: ContextVar[AgentRun | None] = ContextVar("headwater_run", default=None)
 
 OnStepEnd = Callable[[AgentSlot, AgentRun, Any, BaseException | None], bool]
@@ -406,12 +408,19 @@ class ThreadStepDriver:
         self._pool = StepThreads(limit, "headwater-step", self._lock, kinds)
         self._own_pool = StepThreads(_OWN_THREADS, "headwater-own-step", self._lock)
         self._stuck: set[AgentRun] = set()
+        self._loops: set[AgentRun] = set()
+        """The runs of loops that are in a step, unless that was abandoned."""
         self._pid = os.getpid()
 
     @property
     def stuck(self) -> int:
         """The number of threads that are still in an abandoned step."""
         return len(self._stuck)
+
+    @property
+    def has_most_loops(self) -> bool:
+        """Whether no further loop may begin."""
+        return len(self._loops) >= MOST_LOOPS
 
     def schedule(self, slot: AgentSlot, run: AgentRun) -> None:
         """Begin a step when it is due. Thread-safe."""
@@ -425,6 +434,7 @@ class ThreadStepDriver:
             for run in runs:
                 if run.task is not None:  # else its step has just ended
                     self._stuck.add(run)
+                    self._loops.discard(run)
                     self._pool_of(run).busy.pop(run.task, None)
                     self._pool_of(run).replace_thread()
 
@@ -451,18 +461,24 @@ class ThreadStepDriver:
 
     def _step(self, slot: AgentSlot, run: AgentRun) -> bool:
         """Run a step if one is due; False if its thread was replaced meanwhile."""
-        waits = StepWaits(run.session, partial(self._pool_of(run).spare_for, slot.kind.name))
+        is_loop = slot.kind.is_loop
+        spare_thread = partial(self._pool_of(run).spare_for, slot.kind.name)
+        # A loop gives its place in the pool away for its whole step, and not only for its waits.
+        waits = StepWaits(run.session, contextlib.nullcontext if is_loop else spare_thread)
         with self._lock:
-            wait_s = slot.begin_step(run)
+            wait_s = slot.begin_step(run, has_thread=not (is_loop and self.has_most_loops))
             if wait_s == 0:  # else another thread may be in a step of this run
                 run.task, run.waits = threading.current_thread(), waits
+                if is_loop:
+                    self._loops.add(run)
             elif wait_s < NEVER:  # under the same lock, or forget() could come in between
                 self._schedule(suspended_clock() + wait_s, slot, run)
         if wait_s > 0:
             return True
         result, problem = None, None
         try:
-            with waits, ObservedStep(run.session, slot.kind.name):
+            own_thread = spare_thread() if is_loop else contextlib.nullcontext()
+            with own_thread, waits, ObservedStep(run.session, slot.kind.name):
                 result = run.step()
         except BaseException as error:  # noqa: BLE001 - SystemExit is a failed step, too
             problem = error
@@ -471,6 +487,7 @@ class ThreadStepDriver:
             run.task, run.waits = None, None if waits.has_returned else waits
             replaced = run in self._stuck
             self._stuck.discard(run)
+            self._loops.discard(run)
         if self._on_end(slot, run, result, problem):
             self._schedule(0.0, slot, run)
         return not replaced

@@ -85,7 +85,7 @@ def step_frames(frames: TracebackType | None) -> TracebackType | None:
 
 def _calls_steps(frame: FrameType) -> bool:
     module = str(frame.f_globals.get("__name__"))
-    return module.startswith(("headwater.node.", "headwater.functions."))
+    return module.startswith(("headwater.node.", "headwater.functions.", "headwater.loops."))
 
 
 def _format(cause: object) -> Iterable[str]:

@@ -2,17 +2,20 @@
 
 A step that is interrupted in such a call leaves an unknown effect, which a person has to decide. So
 an action first bars further calls, and then waits while the step is in one: at most until the
-step's deadline. See docs/decisions/effects.md.
+step's deadline. See docs/decisions/effects.md. A loop first gets time to end by itself.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 
+from headwater.concurrency.clock import suspended_clock
 from headwater.errors import SessionClosed
 from headwater.node.host import AgentHost
 from headwater.node.steps.agent_slot import AgentSlot
+from headwater.producer.sessions.current import current_agent
 
 
 def is_in_call(slot: AgentSlot) -> bool:
@@ -58,10 +61,44 @@ def as_calls_end(
     """The agents whose steps may be interrupted now, and then the others as their calls end. The
     calls of each stay barred until the caller asks for the next ones.
     """
+    yield from _as_ready(slots, partial(barring_calls, host, why=why), wait_until, is_spared)
+
+
+def as_loops_end(
+    host: AgentHost,
+    slots: list[AgentSlot],
+    until_s: float,
+    wait_until: Callable[[Callable[[], bool]], object],
+) -> Iterator[list[AgentSlot]]:
+    """Ask the loops among these agents to end. Yields the other agents now, and then the loops as
+    they end or exceed their deadlines, at the latest at ``until_s``.
+    """
+
+    def is_spared(slot: AgentSlot) -> bool:
+        # A Harness executes the command on the thread of a loop that stops its own agent.
+        is_caller = (run := slot.run) is not None and run.session is current_agent()
+        is_late = suspended_clock() >= until_s or slot.is_overdue(host.clock())
+        return slot.kind.is_loop and slot.stepping and not (is_caller or is_late)
+
+    def hold(slot: AgentSlot) -> AbstractContextManager[object]:
+        return host.hold(slot, 0.0) if slot.kind.is_loop else nullcontext()
+
+    yield from _as_ready(slots, hold, wait_until, is_spared)
+
+
+def _as_ready(
+    slots: Iterable[AgentSlot],
+    block: Callable[[AgentSlot], AbstractContextManager[object]],
+    wait_until: Callable[[Callable[[], bool]], object],
+    is_spared: Callable[[AgentSlot], bool],
+) -> Iterator[list[AgentSlot]]:
+    """The agents, as they are no longer spared. Each is in its ``block`` from now until the caller
+    asks for the next ones.
+    """
     bars: dict[AgentSlot, ExitStack] = {}
     try:
         for slot in slots:
-            bars.setdefault(slot, ExitStack()).enter_context(barring_calls(host, slot, why))
+            bars.setdefault(slot, ExitStack()).enter_context(block(slot))
         while bars:
             if ready := [slot for slot in bars if not is_spared(slot)]:
                 yield ready

@@ -14,7 +14,7 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
@@ -45,6 +45,7 @@ from headwater.producer.publish.unreported import Hazard, OutcomeReport, Unrepor
 from headwater.producer.sessions.change import Change, TracedChange
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.working_copy import WorkingCopy
+from headwater.producer.steps.loop_hooks import check_loop, current_loop
 from headwater.recovery import Recovered
 from headwater.state.diff import diff
 from headwater.state.drafts.draft import StateView
@@ -101,6 +102,11 @@ class AbstractSession(WorkingCopy, ABC):
         """
         if isinstance(expected_version, str):
             expected_version = as_count(expected_version, "expected_version")
+        if (loop := current_loop.get()) is not None:  # `check_loop`, inlined for speed
+            loop.check(self)
+        return self._new_change(level, expected_version)
+
+    def _new_change(self, level: LevelLike | None, expected_version: int | None) -> Change:
         if is_tracing():
             return TracedChange(self, self._level_of(level), expected_version, self.agent_id)
         return Change(self, self._level_of(level), expected_version)
@@ -109,7 +115,7 @@ class AbstractSession(WorkingCopy, ABC):
         self, *, level: Level | None = None, expected_version: int | None = None
     ) -> Change:
         """:meth:`change` for Headwater's own writes; see `Recorder.is_internal`."""
-        change = self.change(level=level, expected_version=expected_version)
+        change = self._new_change(level, expected_version)
         change._is_internal = True
         return change
 
@@ -149,15 +155,21 @@ class AbstractSession(WorkingCopy, ABC):
 
     def replace(self, state: AgentState, *, level: LevelLike | None = None) -> None:
         """Make the state equal to ``state`` in one change: for callers who have whole states."""
+        check_loop(self)
+        level, version = self._level_of(level), self.version
         with span("change", agent_id=self.agent_id):
-            self._call_locked(self._replacing, self._replace, state, self._level_of(level))
+            self._call_locked(self._replacing, self._replace, state, level)
+        if (loop := self._loop) is not None:
+            loop.after_change(level, is_empty=self.version == version)
 
     async def _replace_async(self, state: AgentState, *, level: LevelLike | None = None) -> None:
         """:meth:`replace` without blocking the event loop."""
+        check_loop(self)
+        level, version = self._level_of(level), self.version
         with span("change", agent_id=self.agent_id):
-            await self._call_locked_async(
-                self._replacing, self._replace, state, self._level_of(level)
-            )
+            await self._call_locked_async(self._replacing, self._replace, state, level)
+        if (loop := self._loop) is not None:
+            await loop.after_change_async(level, is_empty=self.version == version)
 
     def _replacing(self, write: Callable[..., T], *args: Any) -> T:
         """With the mutex: call ``write``, which replaces the whole state. If that shifts the ids of
@@ -361,14 +373,23 @@ class AbstractSession(WorkingCopy, ABC):
         """Wait until the agent has an unread message of these topics (none: of any), and take
         nothing. False after ``timeout``, once the brokers have confirmed that there is none.
         """
-        return self._inbox.wait(*self._message_wait(topics, timeout))
+        with self._message_wait(topics, timeout) as (has_message, timeout_s):
+            return self._inbox.wait(has_message, timeout_s)
 
+    @contextmanager
     def _message_wait(
         self, topics: Collection[str], timeout: DurationLike | None
-    ) -> tuple[Callable[[], bool], float]:
-        """The condition and the timeout in seconds of :meth:`wait_for_message`."""
+    ) -> Iterator[tuple[Callable[[], bool], float]]:
+        """Surrounds :meth:`wait_for_message`, and gives its condition and timeout in seconds."""
+        check_loop(self)
         timeout_s = math.inf if timeout is None else as_duration(timeout, "timeout").total_seconds()
-        return partial(self._has_message, as_topics(topics)), timeout_s
+        has_message = partial(self._has_message, as_topics(topics))
+        # A loop may poll between a call and the change that stores its result.
+        if (loop := self._loop) is None or timeout_s <= 0:
+            yield has_message, timeout_s
+        else:
+            with loop.waiting(has_message) as is_over:
+                yield is_over, timeout_s
 
     def _has_message(self, topics: Collection[str]) -> bool:
         self._check_blocked()

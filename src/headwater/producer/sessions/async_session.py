@@ -145,8 +145,8 @@ class AsyncSession:
 
     async def wait_for_message(self, *topics: str, timeout: DurationLike | None = None) -> bool:
         """Wait for an unread message; see :meth:`Session.wait_for_message`."""
-        has_message, timeout_s = self._session._message_wait(topics, timeout)
-        return await self._session._inbox.wait_async(has_message, timeout_s)
+        with self._session._message_wait(topics, timeout) as (has_message, timeout_s):
+            return await self._session._inbox.wait_async(has_message, timeout_s)
 
     def check_ownership(self) -> None:
         """Raise unless this session certainly owns the agent at this moment."""

@@ -16,6 +16,7 @@ from headwater.producer.consistency.operation_samples import BegunOperation
 from headwater.producer.messages.session_inbox import SessionInbox
 from headwater.producer.publish.pending import PendingRecord
 from headwater.producer.sessions.mutex import FairMutex
+from headwater.producer.steps.loop_hooks import LoopHooks, LoopInterrupted
 from headwater.state.drafts.draft import StateView
 
 
@@ -28,6 +29,7 @@ class Changeable(Protocol):
     _mutex: FairMutex
     _has_follow_up: bool
     _inbox: SessionInbox
+    _loop: LoopHooks | None
 
     @property
     def _needs_settling(self) -> bool:
@@ -170,6 +172,11 @@ class Change:
                 sample.changed(level, pending.version)
             if session._has_follow_up:
                 session._follow_up()
+        if (loop := session._loop) is not None and error is None:
+            if self._is_internal:
+                loop.note_progress()
+            else:
+                loop.after_change(level, is_empty=pending is None)
 
     async def __aenter__(self) -> StateView:
         session, caller = self._session, current_caller()
@@ -210,6 +217,11 @@ class Change:
                 sample.changed(level, self.pending.version)
             if session._has_follow_up:
                 await in_session_thread(session._follow_up)
+        if (loop := session._loop) is not None and error is None:
+            if self._is_internal:
+                loop.note_progress()
+            else:
+                await loop.after_change_async(level, is_empty=self.pending is None)
 
 
 class TracedChange(Change):
@@ -243,6 +255,9 @@ class TracedChange(Change):
     def __exit__(self, error_type: object, error: BaseException | None, trace: object) -> None:
         try:
             super().__exit__(error_type, error, trace)
+        except LoopInterrupted:  # the change has succeeded
+            self._end_span(None)
+            raise
         except BaseException as raised:
             self._end_span(raised)
             raise
@@ -261,6 +276,9 @@ class TracedChange(Change):
     ) -> None:
         try:
             await super().__aexit__(error_type, error, trace)
+        except LoopInterrupted:
+            self._end_span(None)
+            raise
         except BaseException as raised:
             self._end_span(raised)
             raise

@@ -40,6 +40,7 @@ from headwater.producer.sessions.committed_state import Rewind, StateReader, bef
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.edit_watch import SessionEditWatch
 from headwater.producer.sessions.mutex import FairMutex
+from headwater.producer.steps.loop_hooks import LoopHooks
 from headwater.producer.steps.traces import seal_traces
 from headwater.recovery import Recovered
 from headwater.state.drafts.draft import Recorder, StateView
@@ -99,6 +100,7 @@ class WorkingCopy:
         "_is_folding",
         "_ledger",
         "_level",
+        "_loop",
         "_max_state_bytes",
         "_mutex",
         "_now_ms",
@@ -180,6 +182,8 @@ class WorkingCopy:
         """The path of an entry for streamed, unfinished output. No later attempt at the step begins
         from it, so `has_program_changes` ignores its changes.
         """
+        self._loop: LoopHooks | None = None
+        """The call of a loop's body that is in progress."""
         self._has_follow_up = False
         """Whether the last change left children to be started, or a mark to be removed."""
         self._has_set_aside_mark = has_set_aside(recovered.agent.document)

@@ -194,9 +194,10 @@ class StepCycle:
     """
 
     __slots__ = (
-        "_calls_step", "_continues", "_empty_steps", "_failure", "_ids_at_begin", "_is_caught_up",
-        "_marks", "_pause", "_session", "_takes_stops", "_upgrade", "_version_at_begin", "_wait",
-        "_woken_by", "calls_on_failure", "only_ends", "only_upgrades",
+        "_calls_step", "_continues", "_empty_steps", "_ends_with_none", "_failure",
+        "_ids_at_begin", "_is_caught_up", "_marks", "_pause", "_session", "_takes_stops",
+        "_upgrade", "_version_at_begin", "_wait", "_woken_by", "calls_on_failure", "only_ends",
+        "only_upgrades",
     )  # fmt: skip
 
     def __init__(
@@ -209,6 +210,7 @@ class StepCycle:
         marks: Collection[str] = (),
         continues: bool = False,
         takes_stops: bool = False,
+        ends_with_none: bool = False,
     ) -> None:
         self._upgrade = upgrade
         """Brings the state to the code's version and marks it `STRICT`. It is called in place of
@@ -222,6 +224,8 @@ class StepCycle:
         """
         self._takes_stops = takes_stops
         """Whether a request to stop the turn ends any wait outside a clean-up."""
+        self._ends_with_none = ends_with_none
+        """Whether a step that returns None and has stored no wait finishes the agent."""
         self._session = session
         self._pause = timedelta(seconds=pause_s)
         self._failure = "" if is_ending(session._document) else failure
@@ -477,8 +481,8 @@ class StepCycle:
         if result is None:
             if wait_of(document) is not None and not self._has_ended_wait():
                 return _StepEnd()  # the step has stored its wait with state.then()
-            # None ends a clean-up. After any other step, it means the class's pause.
-            result = Done() if self.is_cleaning else self._pause
+            # None ends a clean-up or a loop. After any other step, it means the class's pause.
+            result = Done() if self.is_cleaning or self._ends_with_none else self._pause
         if isinstance(result, timedelta):
             if result > _UNSTORED:
                 return _StepEnd(Wait(until=result))

@@ -19,6 +19,7 @@ from headwater.producer.sessions.async_session import AsyncSession
 from headwater.producer.sessions.lifetime import releasing_in_batch
 from headwater.producer.sessions.session import Session
 from headwater.producer.steps.cycle import DeletedBySession
+from headwater.producer.steps.loop_hooks import LoopHooks, current_loop
 from headwater.recovery.recover import Recovery
 from headwater.state.model import Document, state_hash
 from headwater.state.runtime.entries import set_runtime
@@ -208,6 +209,32 @@ class SessionControl:
         """:meth:`settle` without blocking the event loop."""
         if not self._session._in_flight.calm():
             await self._session._flush_async()
+
+    # A loop's body.
+
+    @property
+    def sealed_step(self) -> int:
+        """``state.step``, without another caller's open draft."""
+        return self._session._step
+
+    @contextmanager
+    def running_loop(self, hooks: LoopHooks) -> Iterator[None]:
+        """Within the block, the session's changes and waits call these hooks."""
+        self._session._loop = hooks
+        token = current_loop.set(hooks)
+        try:
+            yield
+        finally:
+            current_loop.reset(token)
+            self._session._loop = None
+
+    def restart_step(self) -> None:
+        """After an interruption: let the step be repeated in this session as after a crash, with
+        the results of its effects. Raises if the session has ended.
+        """
+        self._session._check_blocked()
+        self._session._effects.restart()
+        self._session._watch.forget_edits()
 
     # Calls that are not idempotent.
 

@@ -30,6 +30,7 @@ from headwater.concurrency.clock import back_offs
 from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.threads import check_cancelled, pause
 from headwater.config import Config
+from headwater.config.levels import EVENTUAL
 from headwater.diagnostics.crash_points import crash_point
 from headwater.diagnostics.tracing import span
 from headwater.errors import (
@@ -588,6 +589,9 @@ class Transaction:
         finally:
             self.abandon()
         self._follow_up()
+        for member, _ in self._members.values():
+            if (loop := member._loop) is not None:
+                loop.after_change(EVENTUAL, is_empty=member in self._unchanged)
 
     def _follow_up(self) -> None:
         for member, _ in self._members.values():

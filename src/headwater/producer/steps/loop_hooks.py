@@ -1,0 +1,47 @@
+"""What a session tells the loop that runs on it. The node's side is ``node/steps/loop_call.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from typing import Protocol
+
+from headwater.config.levels import Level
+
+
+class LoopInterrupted(BaseException):
+    """Ends a loop's body, which is called again with the stored state. It is no ``Exception``, so
+    that the loop's own error handling cannot keep it running.
+    """
+
+
+class LoopHooks(Protocol):
+    """One call of a loop's body. Any thread or task may call these methods."""
+
+    def check(self, session: object) -> None:
+        """Before the program changes ``session`` or waits on it. May raise `LoopInterrupted`."""
+
+    def note_progress(self) -> None:
+        """After a change of the ledger of effects."""
+
+    def after_change(self, level: Level, *, is_empty: bool) -> None:
+        """After a change of the program, without the mutex. May wait, or raise as :meth:`check`."""
+
+    async def after_change_async(self, level: Level, *, is_empty: bool) -> None:
+        """:meth:`after_change` without blocking the event loop."""
+
+    def waiting(
+        self, has_message: Callable[[], bool]
+    ) -> AbstractContextManager[Callable[[], bool]]:
+        """Surrounds a wait for a message. It gives the wait's condition, which may raise."""
+
+
+current_loop: ContextVar[LoopHooks | None] = ContextVar("headwater_loop", default=None)
+"""The call that the running code belongs to. A task keeps it after that call has ended."""
+
+
+def check_loop(session: object) -> None:
+    """Raise `LoopInterrupted` if the caller belongs to a loop that may no longer use a session."""
+    if (loop := current_loop.get()) is not None:
+        loop.check(session)
