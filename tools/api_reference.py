@@ -68,10 +68,10 @@ TASKS = {
     "VERSION VERSIONS backup_dir cache_dir data_dir prepare running_bootstrap_servers",
     "Check consistency": "| check read_history ConsistencyVerdict | parse_history Answer "
     "Consistency Counterexample Model Operation Outcome ILLEGAL MODELS NEVER",
-    "Add strategies and detectors": "| Strategy StrategyResult RecoveryContext FleetView "
-    "FailureEvent Detector Finding | FailureType Severity RecoveryItem RecoveryResult "
-    "AgentReplies HandedOver Command CommandKind NodeFailureStrategy RecoveryService "
-    "ServiceSettings choose DetectionService",
+    "Add strategies and detectors": ".report_failure .clear_failure | Strategy StrategyResult "
+    "RecoveryContext FleetView FailureEvent Detector Finding | FailureType Severity RecoveryItem "
+    "RecoveryResult AgentReplies HandedOver Command CommandKind NodeFailureStrategy "
+    "RecoveryService ServiceSettings choose DetectionService",
 }
 """Each task's names: in full | in one sentence | only listed. `.name` is a member of `Client`."""
 

@@ -109,7 +109,10 @@ def variable_lines() -> Iterator[str]:
     for variable in sorted(VARIABLES):
         users = {f"`{path}`": option for path, option in options if option.envvar == variable}
         option = next(iter(users.values()))
-        assert isinstance(option, click.Option)
+        if not isinstance(option, click.Option):
+            text = f"The arguments of {' and '.join(users)}; separate several with spaces."
+            yield entry(variable, text, None)
+            continue
         meaning = str(option.help).replace("repeat for more", "separate several with spaces")
         text = f"`{option.opts[0]}` of {' and '.join(users)}. {meaning}"
         yield entry(variable, text, option.to_info_dict()["default"])

@@ -16,7 +16,8 @@ from headwater.diagnostics.crash_points import crash_point
 from headwater.diagnostics.text import Content
 from headwater.errors import HeadwaterError
 from headwater.fleet.clients import FleetProducer, partition_for
-from headwater.fleet.failures.audit import audit
+from headwater.fleet.failures.audit import failure_record
+from headwater.fleet.failures.reports import is_report
 from headwater.fleet.records import FailureEvent, FailureType, Severity
 from headwater.fleet.tables import TableUpdate, TopicTables
 from headwater.kafka.consume.shared_consumer import SharedConsumer
@@ -34,8 +35,9 @@ _AUDIT_WAIT_S = 0.5
 class FailureTable:
     """The last failure with each `DedupKey`. Pure.
 
-    A *foreign* failure is one that ``is_own`` rejects, such as one that a user has reported. It is
-    kept apart, so that it never hides or replaces a detector's failure with the same key.
+    A *foreign* failure is one that ``is_own`` rejects, such as one that a node has reported. It is
+    kept apart, so that it never hides or replaces a detector's failure with the same key. Users'
+    reports are left out, since only users end them.
     """
 
     def __init__(self, is_own: Callable[[FailureEvent], bool] = lambda _: True) -> None:
@@ -48,6 +50,8 @@ class FailureTable:
 
     def take(self, event: FailureEvent) -> None:
         """Apply a record; records of a component arrive in order."""
+        if is_report(event):
+            return
         self._foreign.pop(event.failure_id, None)
         if event.failure_id not in self._key_by_id and not self._is_own(event):
             if not event.resolved:
@@ -198,29 +202,23 @@ class FailureLog:
             event = msgspec.structs.replace(
                 event, failure_id=last.failure_id, first_symptom_at=last.first_symptom_at
             )
-        self._audit_and_hold("failure.detected", event, event.description)
+        self._audit_and_hold(event, event.description)
         return True
 
     def resolve(self, event: FailureEvent, why: str) -> None:
         """Report the end of a failure."""
         resolved = msgspec.structs.replace(event, resolved=True, resolved_at=wall_ms())
-        self._audit_and_hold("failure.resolved", resolved, why)
+        self._audit_and_hold(resolved, why)
 
-    def _audit_and_hold(self, action: str, event: FailureEvent, message: str) -> None:
+    def _audit_and_hold(self, event: FailureEvent, message: str) -> None:
         crash_point("detector.before_emit")
-        detail = event.context | {"type": event.type.value, "severity": event.severity.value}
-        audit_delivery = audit(
-            self.sender,
-            self._actor,
-            action,
-            event.component,
-            failure_id=event.failure_id,
-            message=message,
-            detail=detail,
-        )
+        record = failure_record(self._actor, event, message)
+        audit_delivery = self.sender.send("audit", event.failure_id, record)
         until_s = suspended_clock() + _AUDIT_WAIT_S
         self._held[dedup_key(event)] = _HeldReport(event, audit_delivery, until_s)
-        log.warning("%s %s %s: %s", action, event.type.value, event.failure_id, Content(message))
+        log.warning(
+            "%s %s %s: %s", record.action, event.type.value, event.failure_id, Content(message)
+        )
 
     def send_audited(self) -> None:
         """Send the reports whose audit records are delivered, or that have waited long enough."""

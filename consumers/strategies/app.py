@@ -54,6 +54,7 @@ def built_in(
 def run(
     config: Config,
     *,
+    modules: Sequence[str] = (),
     webhooks: Sequence[str] = (),
     slack_webhooks: Sequence[str] = (),
     commands: Sequence[str] = (),
@@ -65,8 +66,8 @@ def run(
     """Recover from failures until SIGTERM or SIGINT; other instances continue the recoveries in
     progress.
 
-    Alerts go to the log, to the webhooks and to the ``commands``, which are split like
-    shell words. Raises terminal errors.
+    ``modules`` are files or modules with further strategies. Alerts go to the log, to the webhooks
+    and to the ``commands``, which are split like shell words. Raises terminal errors.
     """
     command_lines = [shlex.split(command) for command in commands]
     settings = ServiceSettings(
@@ -74,7 +75,7 @@ def run(
         notifiers=make_notifiers(webhooks, command_lines, slack_webhooks, config),
     )
     strategies = built_in(quarantine_after=quarantine_after, partition_patience=partition_patience)
-    strategies += user_strategies()
+    strategies += user_strategies(modules)
     check_names(strategies)
     monitor = Monitor(config, ProcessRole.STRATEGIES)
     monitor.conditions = partial(_slowness, config, monitor, SlowBrokers())

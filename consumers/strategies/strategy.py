@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
+from headwater.diagnostics.text import error_text
 from headwater.errors import ConfigError
+from headwater.fleet.failures.reports import STRATEGY, is_report
 from headwater.fleet.records import FailureEvent, FailureType, RecoveryItem
-from headwater.loader import installed_plugins
+from headwater.loader import installed_plugins, load_module
 
 from .context import RecoveryContext
 
@@ -62,7 +65,9 @@ class Strategy(Protocol):
         ...
 
     def can_handle(self, failure_type: FailureType) -> bool:
-        """Whether the strategy handles failures of this type."""
+        """Whether the strategy handles failures of this type. A user's report goes to the strategy
+        that it names instead.
+        """
         ...
 
     def recover(self, failure: FailureEvent, context: RecoveryContext) -> StrategyResult:
@@ -78,10 +83,33 @@ def choose(strategies: Iterable[Strategy], failure_type: FailureType) -> Strateg
     return min(candidates, key=_precedence, default=None)
 
 
+def strategy_for(strategies: Iterable[Strategy], failure: FailureEvent) -> Strategy | None:
+    """The strategy for a failure. For a report, that is only the user's strategy that it names."""
+    if not is_report(failure):
+        return choose(strategies, failure.type)
+    name = failure.context.get(STRATEGY)
+    return next((each for each in strategies if each.name == name and not _is_built_in(each)), None)
+
+
+def why_unhandled(failure: FailureEvent) -> str:
+    """The message for a failure that has no strategy."""
+    if not is_report(failure):
+        return f"no strategy handles {failure.type}"
+    if name := failure.context.get(STRATEGY):
+        return (
+            f"this instance of `headwater heal` has no strategy of yours called {name!r}; give "
+            "every instance its file or package"
+        )
+    return "the report names no strategy"
+
+
 def _precedence(strategy: Strategy) -> tuple[int, str]:
-    is_built_in = _package_of(type(strategy).__module__) == _package_of(__name__)
-    priority = _BUILT_IN_PRIORITY if is_built_in else strategy.priority
+    priority = _BUILT_IN_PRIORITY if _is_built_in(strategy) else strategy.priority
     return priority, strategy.name
+
+
+def _is_built_in(strategy: Strategy) -> bool:
+    return _package_of(type(strategy).__module__) == _package_of(__name__)
 
 
 def _package_of(module: str) -> str:
@@ -89,14 +117,16 @@ def _package_of(module: str) -> str:
     return package
 
 
-def user_strategies() -> list[Strategy]:
+def user_strategies(modules: Iterable[str] = ()) -> list[Strategy]:
     """The strategies that installed packages provide under the entry point group
-    ``headwater.strategies``. Each entry is a class or function, which is called without arguments.
+    ``headwater.strategies``, and those in ``modules``, which are names or files. Each entry is a
+    class or function, which is called without arguments.
 
     Raises :class:`ConfigError` if one cannot be loaded.
     """
     strategies: list[Strategy] = []
-    for name, plugin in installed_plugins(ENTRY_POINTS):
+    in_modules = (found for module in dict.fromkeys(modules) for found in _defined_in(module))
+    for name, plugin in (*installed_plugins(ENTRY_POINTS), *in_modules):
         if not isinstance(plugin, Strategy):
             raise ConfigError(
                 f"{name}: makes a {type(plugin).__name__}, which has not all of name, priority, "
@@ -104,6 +134,31 @@ def user_strategies() -> list[Strategy]:
             )
         strategies.append(plugin)
     return strategies
+
+
+def _defined_in(module_name: str) -> Iterator[tuple[str, object]]:
+    """An object of each public class with ``recover`` and a ``name`` that a module defines, with a
+    description for errors. Raises :class:`ConfigError` if there is none.
+    """
+    module = load_module(module_name)
+    classes = dict.fromkeys(
+        each
+        for name, each in inspect.getmembers(module, inspect.isclass)
+        if each.__module__ == module.__name__ and not name.startswith("_")
+    )
+    found = [each for each in classes if hasattr(each, "recover") and hasattr(each, "name")]
+    if not found:
+        raise ConfigError(
+            f"{module_name} defines no strategy, which is a public class with name, priority, "
+            "can_handle and recover"
+        )
+    for cls in found:
+        name = f"{cls.__name__} of {module_name}"
+        try:
+            made = cls()
+        except Exception as error:  # a user's code may raise anything
+            raise ConfigError(f"{name}: {error_text(error)}") from error
+        yield name, made
 
 
 def check_names(strategies: Sequence[Strategy]) -> None:

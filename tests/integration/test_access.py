@@ -49,6 +49,15 @@ def company() -> Iterator[Company]:
         yield made
 
 
+@pytest.mark.parametrize("role", ["client", "node"])
+def test_a_program_or_a_step_may_report_failures(company: Company, role: str) -> None:
+    with headwater.connect(company.config(role)) as hw:
+        with hw.agent("reported") as agent:
+            append(agent, "one")
+        hw.report_failure("reported", "repeats", "it repeats itself")
+        assert hw.clear_failure("reported", "repeats")
+
+
 @pytest.mark.long
 @pytest.mark.faust
 def test_every_role_works_with_its_own_rights(company: Company, tmp_path: Path) -> None:

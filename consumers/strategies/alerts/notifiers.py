@@ -45,6 +45,7 @@ from headwater.config import Config
 from headwater.diagnostics.text import Content, clean_text, header_wait_s, printable, shell_line
 from headwater.errors import ConfigError, Unavailable
 from headwater.fleet.failures.alerts import DRILL_LABEL, Alert, condition_name
+from headwater.fleet.failures.reports import shown_type
 from headwater.fleet.records import Escalation, EscalationStatus
 
 log = logging.getLogger("headwater.strategies")
@@ -263,7 +264,7 @@ def _split_url(url: str) -> SplitResult:
 
 def summary(escalation: Escalation) -> str:
     """What is wrong with which component, in a few words."""
-    return f"{condition_name(escalation) or escalation.type} of {escalation.component}"
+    return f"{condition_name(escalation) or shown_type(escalation)} of {escalation.component}"
 
 
 def slack_message(escalation: Escalation, config: Config | None = None) -> dict[str, Any]:
@@ -293,7 +294,7 @@ def alert(escalation: Escalation, now: datetime, config: Config | None = None) -
         "labels": {
             "alertname": f"Headwater{condition_name(escalation) or 'Escalation'}",
             "failure_id": escalation.failure_id,
-            "type": escalation.type.value,
+            "type": shown_type(escalation),
             "severity": escalation.severity.value.lower(),
             "component": escalation.component,
             **_origin(config),
@@ -317,6 +318,7 @@ def escalation_json(escalation: Escalation, config: Config | None = None) -> dic
     """An escalation as JSON for commands, with ``tried`` as a list."""
     named = _alert_with_command(escalation, config)
     about = {"alert": named.name, "advice": named.advice, "command": named.command}
+    about["type"] = shown_type(escalation)
     return {**escalation.to_record(), "tried": escalation.tried, **about, **_origin(config)}
 
 

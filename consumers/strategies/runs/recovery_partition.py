@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeGuard
 
 import msgspec
@@ -15,6 +16,7 @@ from headwater.concurrency.clock import suspended_clock, wall_ms
 from headwater.fleet.clients import partition_for
 from headwater.fleet.components import agent_with_effects
 from headwater.fleet.failures.alerts import condition_name
+from headwater.fleet.failures.reports import is_report
 from headwater.fleet.records import (
     UNDER_WAY,
     Escalation,
@@ -32,9 +34,9 @@ from headwater.kafka.health.broker_clock import broker_clock
 from ..alerts.delivery import REPEAT_S
 from ..alerts.escalation import Escalator
 from ..context import ServiceContext
-from ..strategy import Strategy, choose
+from ..strategy import Strategy, strategy_for
 from .admission import AdmissionRequest, RecoveryAdmission, is_worse
-from .journal import CLEARED, RecoveryJournal, first_result
+from .journal import CLEARED, RecoveryJournal, failure_of, first_result
 from .recovery_run import RecoveryRun, RetryPolicy
 
 log = logging.getLogger("headwater.strategies")
@@ -48,6 +50,8 @@ _RETENTION_MS = 31 * 86_400_000
 """The records of recoveries are deleted this long after their end."""
 _NEVER_BLOCKED = (FailureType.NODE_FAILURE, FailureType.NETWORK_PARTITION)
 """These types are handled even while a person works on an earlier failure of the component."""
+
+type _Problem = tuple[str, FailureType, str]
 
 
 @dataclass(slots=True)
@@ -103,10 +107,11 @@ class FailureQueue:
             first = next((queued for queued in queue if not is_blocked(queued.failure)), None)
             if first is None:
                 continue
-            strategy = choose(strategies, first.failure.type)
+            strategy = strategy_for(strategies, first.failure)
             request = AdmissionRequest(
                 component=component,
-                severity=first.failure.severity,
+                # A flood of reports must not delay the failures of the built-in detectors.
+                severity=Severity.LOW if is_report(first.failure) else first.failure.severity,
                 number=first.offset,
                 priority=0 if strategy is None else strategy.priority,
             )
@@ -158,11 +163,12 @@ class RunFactory:
         )
 
     def _strategy_for(self, result: RecoveryResult) -> Strategy | None:
-        """The strategy that a record names, or else the one for its type of failure."""
-        for strategy in self.strategies:
+        """The strategy that a record names, or else the one for its failure."""
+        # An older release may have recorded a built-in strategy for a report.
+        for strategy in () if is_report(result) else self.strategies:
             if strategy.name == result.strategy:
                 return strategy
-        return choose(self.strategies, result.type)
+        return strategy_for(self.strategies, failure_of(result))
 
 
 def _early_id(failure: FailureEvent, offset: int) -> str:
@@ -170,6 +176,22 @@ def _early_id(failure: FailureEvent, offset: int) -> str:
     its release leaves the failure's other offsets held.
     """
     return f"{failure.failure_id}@{offset}"
+
+
+def _problem_of(failure: FailureEvent) -> _Problem:
+    """What a failure shares with those that wait while it is escalated. Users' detectors are
+    independent of each other, so each subject of a report is a problem of its own.
+    """
+    return failure.component, failure.type, failure.subject if is_report(failure) else ""
+
+
+def _is_blocked(escalated: Collection[_Problem], failure: FailureEvent) -> bool:
+    """Whether a failure must wait, because an earlier one with the same problem is escalated."""
+    if failure.type in _NEVER_BLOCKED:
+        return False
+    if agent_with_effects(failure.component) is not None:
+        return False  # the open alert names other effects, and lasts while the agent is stopped
+    return _problem_of(failure) in escalated
 
 
 def _is_resolved(escalation: Escalation | None) -> TypeGuard[Escalation]:
@@ -235,6 +257,10 @@ class RecoveryPartition:
                 self._queue.hold(offset, failure.failure_id)
             else:
                 run.update_failure(failure)
+        elif queued is not None and failure.resolved and is_report(failure):
+            # Skipping it in its turn would delay the agent's next report by the rate limit.
+            self._queue.take(queued)
+            self._queue.release(failure.failure_id)
         elif queued is not None:
             if failure.resolved:
                 queued.cleared = True
@@ -334,6 +360,9 @@ class RecoveryPartition:
             return
         if result.failure_id in self.runs:
             return  # `_follow_up_escalated` checks again once the run has ended
+        if is_report(result):  # no detector may be left to clear it, so a person ends it
+            self._clear_escalated(result)
+            return
         run = self._factory.create(result, resumed=True)
         run.begin_anew()
         self._start(run)
@@ -438,27 +467,26 @@ class RecoveryPartition:
         self._start(run)
 
     def _start_admitted(self, running: Sequence[Severity]) -> None:
+        if not self._queue:
+            return
         busy = {run.component for run in self.runs.values()}
-        heads = dict(self._queue.heads(busy, self._is_blocked, self._factory.strategies))
+        is_blocked = partial(_is_blocked, self._escalated_problems())
+        heads = dict(self._queue.heads(busy, is_blocked, self._factory.strategies))
         if heads:
             for request in self._admission.admit(heads, running, suspended_clock()):
                 self._start_new(heads[request])
 
-    def _is_blocked(self, failure: FailureEvent) -> bool:
-        """Whether a failure must wait, because an earlier one of the same type and component is
-        escalated, and a person has yet to resolve it.
-        """
-        if failure.type in _NEVER_BLOCKED:
-            return False
-        if agent_with_effects(failure.component) is not None:
-            return False  # the open alert names other effects, and lasts while the agent is stopped
-        for result in self._fleet.outcomes(self.number):
-            is_same_problem = result.component == failure.component and result.type is failure.type
-            if is_same_problem and result.status is RecoveryStatus.ESCALATED:
+    def _escalated_problems(self) -> set[_Problem]:
+        """The problems of the escalated failures that a person has yet to resolve."""
+        problems = set()
+        stored = {result.failure_id: result for result in self._fleet.outcomes(self.number)}
+        # The outcome of a recovery that has just ended may not have been read yet.
+        for result in (stored | self._ended).values():
+            if result.status is RecoveryStatus.ESCALATED:
                 escalation = self._fleet.escalation(result.failure_id)
                 if escalation is not None and escalation.status is not EscalationStatus.RESOLVED:
-                    return True
-        return False
+                    problems.add(_problem_of(failure_of(result)))
+        return problems
 
     def _start_new(self, queued: QueuedFailure) -> None:
         self._queue.take(queued)

@@ -16,11 +16,12 @@ from headwater.diagnostics.text import error_text
 from headwater.diagnostics.tracing import span
 from headwater.errors import HeadwaterError, RetryableError
 from headwater.fleet.components import NotAnAgent
+from headwater.fleet.failures.reports import is_report, shown_description
 from headwater.fleet.records import FailureEvent, RecoveryStatus, RecoveryStep, Severity, StepState
 
 from ..alerts.escalation import Escalator
 from ..context import HandedOver, RecoveryContext, ServiceContext, Superseded
-from ..strategy import Strategy, StrategyResult
+from ..strategy import Strategy, StrategyResult, why_unhandled
 from .journal import MUST_FINISH, TO_ACKNOWLEDGE, RecoveryJournal, Unrecorded, failure_of
 
 log = logging.getLogger("headwater.strategies")
@@ -197,7 +198,7 @@ class RecoveryRun:
         else:
             journal.audit(
                 "recovery.begun",
-                f"the strategy {name} began the recovery" if name else "no strategy is installed",
+                f"the strategy {name} began the recovery" if name else "no strategy handles it",
                 {"strategy": name, "severity": result.severity},
             )
         crash_point("strategy.begun")
@@ -251,9 +252,11 @@ class RecoveryRun:
 
     def _is_retry_needless(self, result: StrategyResult) -> bool:
         """Whether a failed attempt would be repeated, but the failure has cleared meanwhile. The
-        strategy can insist on the retry with ``must_finish`` or ``healing``.
+        strategy can insist on the retry with ``must_finish`` or ``healing``. A report that was
+        cleared is never escalated, even if the strategy has given up.
         """
-        if not self.context.cleared or not result.again:
+        is_final = not result.again and not is_report(self.context.failure)
+        if not self.context.cleared or is_final:
             return False
         return not (self._must_finish or result.healing)
 
@@ -336,7 +339,7 @@ class RecoveryRun:
         whole recovery.
         """
         if self._strategy is None:
-            message = f"no strategy handles {self.journal.result.type}"
+            message = why_unhandled(self.context.failure)
             return StrategyResult(success=False, message=message, again=False)
         try:
             with span("strategy", strategy=self._strategy.name, failure_id=self.failure_id):
@@ -366,6 +369,8 @@ class RecoveryRun:
         self.context.check()
         was_cleared = self.context.cleared
         message = f"{result.message}: {result.error}" if result.error else result.message
+        if is_report(failure := self.context.failure):  # the finding matters more than the attempt
+            message = f"{shown_description(failure)} ({message})"
         self._escalator.open(self.journal, message)
         self._finish(RecoveryStatus.ESCALATED, result.message, result.error)
         self.cleared_late = self.context.cleared and not was_cleared

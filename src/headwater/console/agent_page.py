@@ -17,7 +17,7 @@ from headwater.console.reads import PageReads
 from headwater.console.values import branches, descend
 from headwater.errors import AgentNotFound, ConfigError, HeadwaterError
 from headwater.ext.graph_threads.messages import thread_messages
-from headwater.fleet.components import agent_component, effects_component, kind_component
+from headwater.fleet.components import components_of, kind_component
 from headwater.fleet.failures.overdue import OVERDUE_ALERTS
 from headwater.fleet.failures.unknown_effects import STARTED, effect_status
 from headwater.fleet.records import RouteStatus
@@ -60,7 +60,7 @@ def agent(watch: ClusterWatch, here: PageAddress, agent_id: str) -> PageData:
     cluster = watch.cluster(reachable=True)
     head = head_of(cluster.reads.recovery, check_agent_id(agent_id.removeprefix("!")))
     tabs = AgentTabs(cluster.reads, here, head)
-    components = agent_component(head.agent_id), effects_component(head.agent_id)
+    components = components_of(head.agent_id)
     moment, tab = here.get("at"), as_choice(here.get("tab", "conversation"), "tab", TABS)
     page: PageData = {
         "head": head,

@@ -28,6 +28,7 @@ from headwater.diagnostics.text import (
 )
 from headwater.fleet.failures.alerts import Alert
 from headwater.fleet.failures.incidents import Incident
+from headwater.fleet.failures.reports import REPORTED
 from headwater.log.lifecycle.timeline import result_text
 from headwater.log.lifecycle.waits import short_site, shown_topics
 from headwater.state.values.previews import clipped, preview
@@ -128,6 +129,8 @@ def _span(ms: int) -> str:
 
 def _heading(incident: Incident) -> str:
     name = Alert.of(incident.escalation).name if incident.escalation else "Escalation"
+    if incident.type == REPORTED:
+        return "Reported failure"
     return _words(incident.type if name == "Escalation" else name)
 
 

@@ -7,6 +7,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from headwater.concurrency.clock import wall_ms
+from headwater.fleet.components import agent_named
 from headwater.fleet.failures.alerts import Alert, condition_name, current_alerts, firing
 from headwater.fleet.failures.incidents import INCIDENT_TOPICS, Incident, join_incidents
 from headwater.fleet.metrics import MetricSummary
@@ -69,7 +70,7 @@ class FleetTables(TopicTables):
         for good, so it is "resolved" only if the route shows that the agent runs or has a result.
         """
         sort, _, name = incident.component.partition(":")
-        route = self.routes.get(name) if sort in ("agent", "effects") else None
+        route = self.routes.get(name) if agent_named(incident.component) else None
         if route is not None and route.situation in _UNRESOLVED:
             return _UNRESOLVED[route.situation]
         alert = condition_name(incident.escalation) if incident.escalation else ""

@@ -93,6 +93,10 @@ class DataKey:
         """The cipher of one writer or object: with a subkey each, their nonces cannot collide."""
         return backend()[0](_derive(self.secret, b"subkey " + salt))
 
+    def secret_for(self, purpose: bytes) -> bytes:
+        """A secret for keyed hashes, which reveals nothing about this key."""
+        return _derive(self.secret, b"hashing " + purpose)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WrappedKey:

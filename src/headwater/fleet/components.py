@@ -1,6 +1,6 @@
 """Components that failures name: ``agent:ID``, ``events:PARTITION``, ``partition:ID,ID`` (nodes),
-``backup:ADDRESS``, ``source:KIND/TOPIC``, and processes by role, as ``node:ID``, ``client:NAME``
-and ``compactor:NAME``.
+``backup:ADDRESS``, ``source:KIND/TOPIC``, an agent's ``effects:ID`` and ``report:ID``, and
+processes by role, as ``node:ID``, ``client:NAME`` and ``compactor:NAME``.
 """
 
 from __future__ import annotations
@@ -93,10 +93,26 @@ def agent_with_effects(component: str) -> str | None:
     return agent_id if kind == "effects" else None
 
 
-def agent_named(component: str) -> str | None:
-    """The agent that a component names, or whose effects it does; None for any other."""
+def report_component(agent_id: str) -> str:
+    """The component of the failures that users report about an agent."""
+    return f"report:{agent_id}"
+
+
+def reported_agent(component: str) -> str | None:
+    """The agent whose reports a component names; None for any other component."""
     kind, _, agent_id = component.partition(":")
-    return agent_id if kind in ("agent", "effects") else None
+    return agent_id if kind == "report" else None
+
+
+def agent_named(component: str) -> str | None:
+    """The agent that a component names, or whose effects or reports it does; else None."""
+    kind, _, agent_id = component.partition(":")
+    return agent_id if kind in ("agent", "effects", "report") else None
+
+
+def components_of(agent_id: str) -> tuple[str, ...]:
+    """The components for which :func:`agent_named` returns this agent."""
+    return agent_component(agent_id), effects_component(agent_id), report_component(agent_id)
 
 
 def nodes_of(component: str) -> list[str]:

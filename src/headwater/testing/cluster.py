@@ -12,7 +12,7 @@ from weakref import WeakSet
 
 from headwater.concurrency.locks import SafeLock
 from headwater.config import Config
-from headwater.fleet.records import HOLDS, Route
+from headwater.fleet.records import HOLDS, FailureEvent, Route
 from headwater.fleet.routes.derivation import RecordedRoutes, agent_of
 from headwater.fleet.routes.table import LABELS, RouteTable
 from headwater.kafka.consume.follower import Notify
@@ -71,6 +71,10 @@ class MemoryCluster:
         self.routes, self.recorded = RouteTable(with_labels=True), RecordedRoutes()
         self.sent: dict[str, list[Any]] = {}
         """By topic, the records of committed transactions."""
+        self.report_records: list[MemoryRecord] = []
+        """The topic ``recovery``, which has only users' reports."""
+        self.reports: dict[str, FailureEvent] = {}
+        """The last of those records for each id."""
         self.next_turn = count(1).__next__
         """Orders queued agents in place of the time, which stands still between steps."""
         self.turns: dict[tuple[str, int], int] = {}
@@ -124,6 +128,13 @@ class MemoryCluster:
             self.lives.changed.append(agent_of(key).encode())
         if key.startswith(LABELS) and not is_derived:
             self.on_labels(agent_of(key))
+
+    def put_report(self, report: FailureEvent) -> None:
+        """Add a record to ``recovery``."""
+        key, value, records = report.failure_id.encode(), report.encode(), self.report_records
+        with self.lock:
+            records.append(MemoryRecord(len(records), key, value, {}, self.now_ms))
+            self.reports[report.failure_id] = FailureEvent.decode(value)
 
     def adopt(self, key: bytes, before: LifeEntry, after: LifeEntry, offset: int) -> None:
         """Take the reconciler's new life entry, unless a record has changed the old one."""

@@ -23,6 +23,7 @@ from headwater.errors import (
 )
 from headwater.fleet.records import (
     CommandKind,
+    FailureEvent,
 )
 from headwater.fleet.routes.status import LifeStatus, StatusLike
 from headwater.lifecycle.arguments import CLAIM_TIMEOUT
@@ -53,6 +54,7 @@ from headwater.testing.faults import CRASH, FaultPlan, is_injected
 from headwater.testing.fleet import MemoryFleet
 from headwater.testing.memory import MemoryProcess
 from headwater.testing.sources import MemoryTopics, deliver_record
+from headwater.testing.strategies import run_strategy
 from headwater.testing.transactions import SentRecord
 
 _NOT_REACHED = "was not reached: does the scenario reset its mocks?"
@@ -348,6 +350,29 @@ class Harness:
         """The committed records of ``ctx.produce`` and ``tx.send`` for a topic, oldest first."""
         return list(self._cluster.sent.get(topic, ()))
 
+    @property
+    def failures(self) -> list[FailureEvent]:
+        """What ``report_failure`` has reported, oldest first. A cleared one has ``resolved`` set.
+        No strategy runs until you call :meth:`recover`.
+        """
+        return list(self._cluster.reports.values())
+
+    def recover(self, strategy: Any, failure: FailureEvent, *, crash_at: int | None = None) -> Any:
+        """Run one attempt of a strategy, as ``headwater heal`` does, and return its
+        ``StrategyResult`` or raise its exception. The strategy's process dies at its point number
+        ``crash_at``, counted from 0, and another one continues from the recorded steps.
+
+        Notes:
+        - There is a point before and after each record of a step, and each write of
+          ``context.client``. :func:`crash_at_every_point` includes these points. A ``crash_at``
+          that is never reached raises ``ConfigError``.
+        - The strategy's waits take the agents' steps, and move the clock. ``context.cleared``
+          follows ``clear_failure``. ``context.escalate`` and ``context.note`` reach no one.
+        - ``context.fleet`` has only ``route``. Commands to nodes raise ``ConfigError``.
+        """
+        crash_at = None if crash_at is None else as_count(crash_at, "crash_at")
+        return run_strategy(self._fleet, strategy, failure, crash_at)
+
     def timeline(self, agent_id: IdLike) -> list[Activity]:
         """What the agent did, as ``headwater history --timeline`` shows it. Steps have the times of
         the real clock; effects have those, plus the time that was advanced.
@@ -393,6 +418,8 @@ def crash_at_every_point(
     chooses. A fault is a crash, or a ``ConnectionError`` before or after the call of an effect. A
     step that raises such an error is repeated at once, and uses up no attempt. A function's
     clean-up waits on a timer before it repeats an interrupted call, so advance the clock for that.
+    To test a cancellation during a call, let your mock call ``harness.hw.cancel``, and end the
+    scenario with ``harness.advance("1m")``.
 
     Returns the number of points. An exception gets a note that names its faults.
     """

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any, Protocol
 
 from headwater.concurrency.clock import wall_ms
+from headwater.fleet.failures.reports import AGENT_ID, is_report
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import AgentReport, Command
 from headwater.fleet.routes.derivation import DERIVED
@@ -172,7 +173,7 @@ class MemoryOutcomes(LocalOutcomes):
 
 
 class MemorySender:
-    """Stands in for ``FleetProducer``. It drops replies, failures and the audit."""
+    """Stands in for ``FleetProducer``. It drops replies, the audit and the node's failures."""
 
     def __init__(self, process: MemoryProcess) -> None:
         self._process = process
@@ -180,7 +181,7 @@ class MemorySender:
     def send(
         self, topic: str, key: str, record: Any, headers: Any = None, at: int = 0, **_: object
     ) -> DeliveryReport:
-        """Store a note or a route, or execute a command."""
+        """Store a note, a route or a report, or execute a command."""
         self._process.start()
         cluster, report = self._process.cluster, DeliveryReport(f"writing to {topic}")
         if topic == "events":
@@ -190,6 +191,11 @@ class MemorySender:
             cluster.put_route(key, record, is_derived=is_derived, at=at or wall_ms())
         elif topic == "commands":
             self._process.fleet.execute(record)
+        elif topic == "recovery" and is_report(record):
+            what = f"the report {record.subject!r} about {record.context[AGENT_ID]!r} is written"
+            self._process.reach(f"before {what}")
+            cluster.put_report(record)
+            self._process.reach(f"after {what}")
         report.done = True
         return report
 

@@ -39,11 +39,12 @@ from headwater.concurrency.clock import wall_ms
 from headwater.diagnostics.text import suggested
 from headwater.errors import PointNotFound, TopicsReplaced
 from headwater.fleet.failures.incidents import FINISHED, Incident, find, read_incidents, timeline
-from headwater.fleet.records import EscalationStatus, FailureType
+from headwater.fleet.failures.reports import REPORTED, cleared, shown_type
+from headwater.fleet.records import EscalationStatus, FailureType, RecoveryStatus
 
 if TYPE_CHECKING:
     from headwater.config import Config
-    from headwater.fleet.records import Escalation, RecoveryResult
+    from headwater.fleet.records import Escalation, FailureEvent, RecoveryResult
 
 _AGENTS_NAMED = 5
 """How many recovered agents an incident lists; ``--json`` has more."""
@@ -82,7 +83,7 @@ def escalation_json(escalation: Escalation) -> dict[str, Any]:
 @click.option(
     "--type",
     "types",
-    type=click.Choice([each.value for each in FailureType], case_sensitive=False),
+    type=click.Choice([*(each.value for each in FailureType), REPORTED], case_sensitive=False),
     multiple=True,
     help="Only this type; repeat for more.",
 )
@@ -289,7 +290,8 @@ def resolve(failure_id: str, **options: Any) -> None:
     """Mark an escalated failure as repaired.
 
     Automatic recovery takes over again: it retries what failed, and escalates the failure again if
-    that still fails. ID is the failure's id or its first characters.
+    that still fails. A report of your own detector is cleared instead, as by `hw.clear_failure`. ID
+    is the failure's id or its first characters.
     """
     _update(failure_id, EscalationStatus.RESOLVED, "resolve", **options)
 
@@ -305,7 +307,8 @@ def _update(
     as_json: bool,
 ) -> None:
     config = fleet_config()
-    found = find(read_incidents(config), failure_id)
+    incidents = read_incidents(config)
+    found = find(incidents, failure_id)
     escalation = found.escalation
     if escalation is None:
         raise PointNotFound(f"failure {found.failure_id} is not escalated: it is {found.status}")
@@ -315,21 +318,36 @@ def _update(
     if escalation.status is status:
         say(f"already {status.value}, by {escalation.by}")
     elif confirm(what, yes=yes, dry_run=dry_run):
-        escalation = _write(config, escalation, status, reason)
+        ended = _reports_like(found, incidents) if verb == "resolve" else []
+        escalation = _write(config, escalation, status, reason, ended)
     if as_json:
         emit_json({"failure_id": found.failure_id, **escalation_json(escalation)})
 
 
+def _reports_like(found: Incident, incidents: list[Incident]) -> list[FailureEvent]:
+    """If ``found`` is an escalated report: the open reports with its agent and subject."""
+    if found.type != REPORTED or found.status != RecoveryStatus.ESCALATED or found.failure is None:
+        return []
+    about = found.component, found.failure.subject
+    reports = (each.failure for each in incidents if each.failure and not each.cleared)
+    return [each for each in reports if (each.component, each.subject) == about]
+
+
 def _write(
-    config: Config, escalation: Escalation, status: EscalationStatus, reason: str
+    config: Config,
+    escalation: Escalation,
+    status: EscalationStatus,
+    reason: str,
+    ended_reports: list[FailureEvent],
 ) -> Escalation:
     import msgspec
 
     from headwater.fleet.clients import FleetProducer
+    from headwater.fleet.failures.audit import report_audit
 
     # The audit record comes first: an update without one must not exist.
     done = status.value.lower()
-    message = f"{escalation.type} of {escalation.component} {done}"
+    message = f"{shown_type(escalation)} of {escalation.component} {done}"
     record_in_audit(
         config, done, escalation.component, message, reason, failure_id=escalation.failure_id
     )
@@ -342,6 +360,9 @@ def _write(
     )
     sender = FleetProducer(config)
     try:
+        for report in (cleared(each, wall_ms()) for each in ended_reports):
+            sender.put("audit", report.failure_id, report_audit(updated.by, report))
+            sender.put("recovery", report.failure_id, report, by=report.component)
         sender.put("escalations", escalation.failure_id, updated)
     finally:
         sender.close()

@@ -150,6 +150,7 @@ DETECTORS = (
 )
 
 STRATEGIES = (
+    click.argument("modules", nargs=-1, metavar="[FILE]...", envvar="HEADWATER_STRATEGIES"),
     *_NOTIFIERS,
     number_option("--attempts", 3, "Attempts before a failure is escalated."),
     number_option(

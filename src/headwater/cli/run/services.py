@@ -227,6 +227,10 @@ def heal(**options: Any) -> None:
     They handle the failures that detectors report, and escalate to a person what they cannot
     repair. Any number of instances share the work; if one stops during a recovery, another one
     completes it.
+
+    Each FILE, or name of a module, defines strategies of your own: public classes with `name`,
+    `priority`, `can_handle` and `recover`. Give every instance the same files. The default is
+    HEADWATER_STRATEGIES, which `headwater up` and `headwater services` read too.
     """
     bind("strategies", options)()
 

@@ -11,8 +11,9 @@ from confluent_kafka import Message
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.fleet.clients import FleetConsumer, FleetProducer, decoded
-from headwater.fleet.components import agent_component
-from headwater.fleet.records import AuditRecord
+from headwater.fleet.components import agent_named
+from headwater.fleet.failures.reports import shown_description, shown_type
+from headwater.fleet.records import AuditRecord, FailureEvent
 from headwater.kafka.produce.delivery import DeliveryReport
 from headwater.kafka.topics.rewritten import in_first_order, is_copy
 
@@ -40,6 +41,24 @@ def audit_record(
         detail=dict(detail or {}),
         reason=reason,
     )
+
+
+def failure_record(actor: str, event: FailureEvent, message: str) -> AuditRecord:
+    """The audit record of a failure's detection, or of its end."""
+    return audit_record(
+        actor,
+        "failure.resolved" if event.resolved else "failure.detected",
+        event.component,
+        failure_id=event.failure_id,
+        message=message,
+        detail=event.context | {"type": shown_type(event), "severity": event.severity.value},
+    )
+
+
+def report_audit(actor: str, report: FailureEvent) -> AuditRecord:
+    """The audit record of a user's report, or of its end."""
+    message = "the report was cleared" if report.resolved else shown_description(report)
+    return failure_record(actor, report, message)
 
 
 def audit(
@@ -73,7 +92,7 @@ def _to_come(feed: FleetConsumer) -> Iterator[Message]:
 
 def is_about_agent(record: AuditRecord, agent_id: str) -> bool:
     """Whether a record is about an agent, or names it among others in its details."""
-    return record.component == agent_component(agent_id) or _names(record.detail, agent_id)
+    return agent_named(record.component) == agent_id or _names(record.detail, agent_id)
 
 
 def _names(value: Any, agent_id: str) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 
 from headwater.config import Config
 from headwater.errors import PointNotFound
+from headwater.fleet.failures.reports import is_report, shown_description, shown_type
 from headwater.fleet.records import (
     AuditRecord,
     Escalation,
@@ -46,8 +47,8 @@ class Incident:
 
     @property
     def type(self) -> str:
-        """The failure type."""
-        return self._known.type.value
+        """The failure type, or REPORTED for a user's report."""
+        return shown_type(self._known)
 
     @property
     def severity(self) -> str:
@@ -63,7 +64,7 @@ class Incident:
     def description(self) -> str:
         """One sentence."""
         known = self._known
-        return known.description if isinstance(known, FailureEvent) else known.message
+        return shown_description(known) if isinstance(known, FailureEvent) else known.message
 
     @property
     def first_symptom_at(self) -> int:
@@ -114,6 +115,8 @@ class Incident:
             return f"reported for review: {see}, then close it with `headwater acknowledge ID`"
         if self.status == RecoveryStatus.RUNNING:
             return f"automatic recovery is still running: {see}"
+        if is_report(self._known):
+            return f"your detector reported it: {see}, repair it, then `headwater resolve ID`"
         return f"automatic recovery failed: {see}, repair it, then `headwater resolve ID`"
 
     @property

@@ -21,7 +21,7 @@ from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import AuthenticationFailed, HeadwaterError, Unavailable
 from headwater.fleet.clients import FleetProducer, partition_for, partitions_of
-from headwater.fleet.records import Command, Route, RouteStatus
+from headwater.fleet.records import Command, FailureEvent, Route, RouteStatus
 from headwater.fleet.routes.derivation import (
     DERIVED_HEADERS,
     labels_record,
@@ -394,6 +394,13 @@ class AgentDirectory:
         self._check_clock()
         send = partial(sender.send, "commands", command.node_id, command)
         self._store(sender, "commands", [(send, None)])
+
+    def publish_failures(self, failures: Sequence[FailureEvent]) -> None:
+        """Write failures, or their ends, to the recovery topic, and wait until they are stored."""
+        sender = self._sender_for("recovery", None)
+        send = partial(sender.send, "recovery")
+        sends = (partial(send, each.failure_id, each, by=each.component) for each in failures)
+        self._store(sender, "recovery", [(each, None) for each in sends])
 
     def close(self) -> None:
         """Close the producer."""

@@ -119,6 +119,15 @@ class DataKeys:
         assert self._sealer is not None
         return self._sealer
 
+    def lasting_secret(self, purpose: bytes) -> bytes:
+        """A secret that all processes share. It derives from the first data key, so a rotation does
+        not change it.
+        """
+        if not self._stored:
+            self._load_existing()
+        first = next(each for each in self._stored.values() if each.generation == FIRST)
+        return self.keyring.unwrap(first.key).secret_for(purpose)
+
     def _refresh(self) -> None:
         try:
             self._load_existing()

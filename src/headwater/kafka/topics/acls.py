@@ -11,7 +11,7 @@ Notes:
 - A ``caller`` can use ``start``, ``send``, ``call``, ``wake``, ``stop_turn``, ``result``, labels
   and all reads, and can open or delete an agent that has no owner. Its ``cancel`` of a running
   agent raises, but the compactor still completes the cancellation. With custom code, it can fence
-  owners, and forge routes and heartbeats.
+  owners, and forge routes and heartbeats. It cannot report or clear failures.
 - Every role but ``reader``, ``caller``, ``backup`` and ``insights`` can write to ``audit``. A
   record names the user's local login and, with PLAIN or SCRAM, the configured principal. A caller's
   actions appear only in the agent's own log.
@@ -173,15 +173,19 @@ def _right(
 
 _STATES = (EVENTS, SNAPSHOTS, INDEX, CHECKPOINTS)
 """What recoveries read."""
+_CLIENT_READS = (*_STATES, HEARTBEATS, ROUTES, REPLIES, DEAD_LETTERS)
+"""A repair asks nodes for their copies, and a replaced version is read from dead letters."""
+_CLIENT_WRITES = (EVENTS, AUDIT, COMMANDS, DEAD_LETTERS, OPERATIONS, ROUTES)
+"""Commands ask nodes to release agents, and a repair sets events aside as dead letters. Starts and
+labels are routes.
+"""
 
 CLIENT = Role(
     name="client",
     about="programs that open agents with headwater.connect()",
-    # A repair asks nodes for their copies, and a replaced version is read from dead letters.
-    reads=(*_STATES, HEARTBEATS, ROUTES, REPLIES, DEAD_LETTERS),
-    # Commands ask nodes to release agents, and a repair sets events aside as dead letters.
-    # Starts and labels are routes.
-    writes=(EVENTS, AUDIT, COMMANDS, DEAD_LETTERS, OPERATIONS, ROUTES),
+    # They report failures, and clear them.
+    reads=(*_CLIENT_READS, RECOVERY),
+    writes=(*_CLIENT_WRITES, RECOVERY),
     transactions="client",
     derives=True,
     sends=True,
@@ -190,8 +194,7 @@ NODE = Role(
     name="node",
     about="headwater node run",
     reads=(*CLIENT.reads, COMMANDS),
-    # It reports agents that wait for a person to decide their effects.
-    writes=(*CLIENT.writes, REPLIES, RECOVERY),
+    writes=(*CLIENT.writes, REPLIES),
     transactions=CLIENT.transactions,
     derives=True,
     hosts=True,
@@ -201,8 +204,8 @@ COMPACTOR = Role(
     name="compactor",
     about="headwater compact, skip-record",
     # It completes starts, reports and deletions as a client does.
-    reads=(*CLIENT.reads, OUTCOMES),
-    writes=(*CLIENT.writes, SNAPSHOTS, INDEX, CHECKPOINTS, COMMITS),
+    reads=(*_CLIENT_READS, OUTCOMES),
+    writes=(*_CLIENT_WRITES, SNAPSHOTS, INDEX, CHECKPOINTS, COMMITS),
     group="compactor",
     transactions="compactor",
     fences=True,
@@ -217,9 +220,8 @@ DETECTOR = Role(
 STRATEGIES = Role(
     name="strategies",
     about="headwater heal",
-    reads=(*CLIENT.reads, RECOVERY, OUTCOMES, ESCALATIONS, COMMANDS, METRICS),
-    # They report the failure of the last detector.
-    writes=(*CLIENT.writes, OUTCOMES, ESCALATIONS, RECOVERY),
+    reads=(*CLIENT.reads, OUTCOMES, ESCALATIONS, COMMANDS, METRICS),
+    writes=(*CLIENT.writes, OUTCOMES, ESCALATIONS),
     group="strategies",
     transactions=CLIENT.transactions,
     derives=True,
@@ -229,8 +231,8 @@ RETENTION = Role(
     about="headwater retain, prune",
     # It reports a backup that has stopped, deletes expired agents as a client does, and removes
     # what erased ones have left in any topic.
-    reads=(*CLIENT.reads, AUDIT, RECOVERY, OUTCOMES, ESCALATIONS),
-    writes=(*CLIENT.writes, *_STATES, ROUTES, RECOVERY, OUTCOMES, ESCALATIONS),
+    reads=(*CLIENT.reads, AUDIT, OUTCOMES, ESCALATIONS),
+    writes=(*CLIENT.writes, *_STATES, ROUTES, OUTCOMES, ESCALATIONS),
     prunes=(EVENTS, DEAD_LETTERS, AUDIT),
     transactions="retention",
     fences=True,
@@ -253,8 +255,7 @@ OPERATOR = Role(
     name="operator",
     about="a person with the other commands",
     reads=(*ALL, *FLEET),
-    # Who decides an agent's effects ends the failure that asked for it.
-    writes=(*CLIENT.writes, ESCALATIONS, RECOVERY),
+    writes=(*CLIENT.writes, ESCALATIONS),
     transactions=CLIENT.transactions,
     derives=True,
 )

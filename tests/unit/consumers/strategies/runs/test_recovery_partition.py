@@ -16,12 +16,13 @@ from consumers.strategies.context import RecoveryContext
 from consumers.strategies.performance_degradation import PerformanceDegradationStrategy
 from consumers.strategies.runs.admission import RecoveryAdmission, RecoveryLimits
 from consumers.strategies.runs.journal import first_result
-from consumers.strategies.runs.recovery_partition import RecoveryPartition, RunFactory
+from consumers.strategies.runs.recovery_partition import FailureQueue, RecoveryPartition, RunFactory
 from consumers.strategies.runs.recovery_run import RetryPolicy
 from consumers.strategies.strategy import Strategy
 from headwater.concurrency.clock import suspended_clock
 from headwater.config import Config
 from headwater.fleet.clients import partitions_of
+from headwater.fleet.failures.reports import STORED_TYPE, cleared
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import (
     Command,
@@ -254,3 +255,73 @@ def test_limits_are_removed_however_the_recovery_ends(stage: Stage, end: str) ->
         partition = stage.partition(strategy)
         partition.take(msgspec.structs.replace(slow, resolved=True), 2)
     until(partition, lambda: rates()[2:] == [0.0, 0.0])
+
+
+def report(name: str, subject: str, strategy: str = "scripted") -> FailureEvent:
+    """A user's report about the agent "a"."""
+    made = failure(name, STORED_TYPE, Severity.MEDIUM, subject=subject, strategy=strategy)
+    return msgspec.structs.replace(made, component="report:a", description="it repeats itself")
+
+
+@pytest.mark.parametrize(
+    ("named", "why"),
+    [("", "names no strategy"), ("nudge", "no strategy of yours called 'nudge'")],
+)
+def test_a_report_goes_only_to_the_strategy_that_it_names(
+    stage: Stage, named: str, why: str
+) -> None:
+    strategy = Scripted(lambda *_: True)
+    partition = stage.partition(strategy)
+    partition.take(report("r", "repeats", named), 1)
+    until(partition, lambda: partition.is_idle)
+    message = stage.escalations["r"].message
+    assert message.startswith("agent a, repeats: it repeats itself") and why in message
+    assert strategy.handled == []
+
+
+def test_no_built_in_strategy_handles_a_report(stage: Stage) -> None:
+    """Not by its name, and not if an older release has recorded it."""
+    built_in = PerformanceDegradationStrategy()
+    begun = first_result(report("r", "repeats", built_in.name), 1)
+    stage.outcomes["r"] = msgspec.structs.replace(begun, strategy=built_in.name)
+    partition = stage.partition(built_in)
+    until(partition, lambda: partition.is_idle)
+    assert "no strategy of yours" in stage.escalations["r"].message
+
+
+def test_an_escalated_report_holds_back_only_its_own_subject(stage: Stage) -> None:
+    strategy = Scripted(lambda f, _: f.failure_id != "first")
+    partition = stage.partition(strategy)
+    partition.number = partition_of(b"report:a", partitions_of("recovery"))
+    stuck = msgspec.structs.replace(failure("stuck", FailureType.TIMEOUT), component="agent:a")
+    partition.take(report("first", "repeats"), 0)
+    until(partition, lambda: partition.is_idle)
+    for offset, each in enumerate([report("same", "repeats"), report("other", "cost"), stuck], 1):
+        partition.take(each, offset)
+    until(partition, lambda: partition.waiting == 1 and not partition.runs)
+    assert sorted(strategy.handled) == ["first", "other", "stuck"]
+
+    partition.take(cleared(report("same", "repeats"), 2), 4)
+    partition.read = 5
+    assert (partition.waiting, partition.next_offset) == (0, 5)
+    stage.resolve(partition, "first")
+    until(partition, lambda: partition.is_idle)
+    assert (stage.outcomes["first"].status, len(strategy.handled)) == (RecoveryStatus.SKIPPED, 3)
+
+
+def test_a_cleared_report_is_not_escalated_by_a_strategy_that_gives_up(stage: Stage) -> None:
+    strategy = Scripted(lambda _, c: not c.wait_for(lambda: c.cleared, 9))
+    partition = stage.partition(strategy)
+    partition.take(report("r", "repeats"), 1)
+    until(partition, lambda: bool(strategy.handled))
+    partition.take(cleared(report("r", "repeats"), 2), 2)
+    until(partition, lambda: partition.is_idle)
+    assert (stage.outcomes["r"].status, stage.escalations) == (RecoveryStatus.SKIPPED, {})
+
+
+def test_reports_wait_behind_other_failures_of_their_severity() -> None:
+    queue = FailureQueue()
+    queue.add(report("r", "repeats"), 1)
+    queue.add(failure("stuck", FailureType.TIMEOUT, Severity.MEDIUM), 2)
+    heads = sorted(queue.heads((), lambda _: False), key=lambda head: head[0].rank)
+    assert [queued.failure.failure_id for _, queued in heads] == ["stuck", "r"]
