@@ -87,6 +87,8 @@ def test_a_dead_clients_agents_continue_on_nodes_if_a_kind_was_given(
     agents = {"given": "AsyncAgent", "released": "AsyncAgent", "own": ""}
     with headwater.connect(fleet.config.with_(node_id="web")) as web:
         opened = {name: web.open(name, kind=kind) for name, kind in agents.items()}
+        with opened["given"].change() as state:
+            state.status = "begun"  # no node continues an agent without a change
         opened["released"].release()
         web.lease.stop(in_order=False)
         incarnation = web.lease.incarnation

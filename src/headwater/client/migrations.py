@@ -16,6 +16,7 @@ from headwater.errors import (
     StateTooNew,
     UpgradeFailed,
 )
+from headwater.lifecycle.arguments import optional_kind
 from headwater.producer.sessions.session import Session
 from headwater.producer.sessions.unclaimed import UnclaimedSession
 from headwater.recovery.recover import Failed, Recovered
@@ -37,7 +38,7 @@ from headwater.state.runtime.journal import (
     published_as,
     published_keys,
 )
-from headwater.state.runtime.lifecycle import FRESH, start_of
+from headwater.state.runtime.lifecycle import FRESH, KindLike, start_of
 from headwater.state.values.conversion import Types
 
 log = logging.getLogger("headwater.migrations")
@@ -239,9 +240,15 @@ class StateUpgrades:
         """The same for one of many."""
         return _or_failed(self.upgraded, found)
 
-    def publish(self, session: Session | UnclaimedSession, kind: str = "") -> None:
-        """See :func:`upgrade_session`. ``kind`` applies to an agent that was never started."""
-        if (migrations := self._of(session.agent_id, session._document, kind)) is not None:
+    def publish(self, session: Session | UnclaimedSession, kind: KindLike = "") -> None:
+        """See :func:`upgrade_session`. A class has its own migrations, as on the node that may
+        continue the agent. A name applies only to an agent that was never started.
+        """
+        migrations = getattr(kind, "migrations", None)
+        migrations = migrations or self._of(
+            session.agent_id, session._document, optional_kind(kind)
+        )
+        if migrations is not None:
             session._use_code_version(migrations.current)
             upgrade_session(session, migrations)
 

@@ -10,7 +10,7 @@ from headwater.config.convert import DurationLike, as_duration
 from headwater.errors import ConfigError
 from headwater.log.records import IdLike, as_id, check_agent_id
 from headwater.producer.ownership.claim import Claimant, ClaimPolicy
-from headwater.state.runtime.lifecycle import as_selector
+from headwater.state.runtime.lifecycle import KindLike, as_selector, kind_name
 
 CLAIM_TIMEOUT = timedelta(seconds=30)
 EMERGENCY_TIMEOUT = timedelta(seconds=5)
@@ -18,15 +18,20 @@ CLAIM_POLICIES: tuple[ClaimPolicy, ...] = ("wait", "refuse", "steal")
 
 
 def claimant(
-    agent_id: IdLike, session: IdLike | None, request: IdLike | None = None, kind: str = ""
+    agent_id: IdLike, session: IdLike | None, request: IdLike | None = None, kind: KindLike = ""
 ) -> Claimant:
     """Who opens an agent; without ``session``, under a new id."""
     return Claimant(
         agent_id=check_agent_id(agent_id),
         session_id=as_id(session, "session") if session else f"session-{secrets.token_hex(6)}",
         request_id=None if request is None else as_id(request, "request"),
-        kind=as_id(kind or "", "kind"),
+        kind=optional_kind(kind),
     )
+
+
+def optional_kind(kind: KindLike) -> str:
+    """The name of a kind; empty for none."""
+    return kind_name(kind) if kind else ""
 
 
 def as_ids(values: Iterable[IdLike] | IdLike, name: str = "agent id") -> tuple[str, ...]:

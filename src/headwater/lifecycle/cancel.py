@@ -77,6 +77,7 @@ from headwater.lifecycle.family.hold import (
     lives_of,
 )
 from headwater.lifecycle.lifecycle import Lifecycle
+from headwater.lifecycle.queries.program_owners import not_hosted, not_released
 from headwater.lifecycle.start_stop import patience_s, why_done
 from headwater.log.fold import Head
 from headwater.log.lifecycle.entry import NO_LIFE, CancelNote, LifeEntry, LifeNote
@@ -284,7 +285,8 @@ class Cancellation:
             patience = max(patience_s(self._context.config, each) for each in members.values())
             owned = self._claim_and_end(members, seen, min(left_s, patience))
             if is_last:
-                survey.errors |= owned
+                for name, error in owned.items():
+                    survey.errors[name] = not_released(self._life.statuses, seen[name], error)
                 return
             # They may have moved, or another process has cancelled them.
             batch = [SelectedLife(name, seen[name].version) for name in owned]
@@ -434,7 +436,7 @@ class Cancellation:
         if start_of(document) is None:
             yield from apart()
         if not self._kind_of(found):
-            raise _not_found(found.agent_id)
+            raise not_hosted(self._life.statuses, found.head, str(_not_found(found.agent_id)))
         if cancel_reason(document) is not None:
             self._cancelled.add(found.agent_id)
         return bool(

@@ -23,7 +23,7 @@ class Lifecycle:
     def __init__(self, context: Callable[[], Context], statuses: StatusReader) -> None:
         self._context = context
         self.statuses = statuses
-        self.lives = AgentLives(context)
+        self.lives = AgentLives(context, statuses)
         self.deliveries = Deliveries(context, self.lives)
         self.deleter = AgentDeleter(context, self.lives)
 

@@ -62,7 +62,14 @@ from headwater.kafka.health.round_trips import round_trips_of
 from headwater.lifecycle.family.children import Children
 from headwater.lifecycle.queries.confirmation import confirmed
 from headwater.lifecycle.queries.finder import resting, route_of_life
+from headwater.lifecycle.queries.program_owners import (
+    not_hosted,
+    not_released,
+    program_refusal,
+    refuse_unhosted,
+)
 from headwater.lifecycle.queries.route_lookup import may_have_resumed, stands_in
+from headwater.lifecycle.queries.status import StatusReader
 from headwater.lifecycle.repeated_starts import check_repetition, first_task_entry
 from headwater.lifecycle.start_request import ParentVersion, StartRequest
 from headwater.log.fold import Head
@@ -123,8 +130,9 @@ class _FirstChange(NamedTuple):
 class AgentLives:
     """Starts and stops agents for one client. Thread-safe."""
 
-    def __init__(self, context: Callable[[], Context]) -> None:
+    def __init__(self, context: Callable[[], Context], statuses: StatusReader) -> None:
         self._context = context
+        self._statuses = statuses
         self.kinds: dict[str, KindLike] = {}
         """The classes that this process runs, by their present and former names."""
         self.children = Children(context, self.starting, self.retry, self.is_under_way)
@@ -339,9 +347,12 @@ class AgentLives:
 
     def _open_for_start(self, found: Recovered) -> Session | UnclaimedSession:
         context, who = self._context(), same_session(found)
-        if found.head.owned:  # by a program, which may have died
+        if not found.head.owned:
+            return UnclaimedSession(context, who, found)
+        try:  # its program may have died
             return own(context, who, "wait", patience_s(context.config, found))
-        return UnclaimedSession(context, who, found)
+        except AgentOwned as error:
+            raise not_released(self._statuses, found.head, error) from None
 
     def retry(self, found: Recovered, spawn: Spawn) -> bool:
         """Run a failed child again; False if it has changed since it was ``found``. The claim lets
@@ -495,6 +506,7 @@ class AgentLives:
             raise AgentNotFound(f"agent {agent_id!r} does not exist, or was deleted")
         if RULES[situation_in(found.agent.document), LifeEvent.DUE_TIME] is Reaction.IGNORE:
             return False
+        refuse_unhosted(self._statuses, context.recovery, found)
         context.inboxes.note_agent(agent_id, found.agent.document)
         context.inboxes.request(agent_id, InboxRequest.to_wake(found.version))
         return True
@@ -510,17 +522,26 @@ class AgentLives:
 
     def stop(self, agent_id: str, timeout_s: float, reason: str = "") -> bool:
         """See ``Client.stop``; False if there was nothing to stop."""
-        route = self._route(agent_id)
-        if (
-            route is None
-            and start_of(self._context().recovery.recover_or_empty(agent_id).agent.document) is None
-        ):
-            raise AgentNotFound(f"agent {agent_id!r} was never started")
+        route, recovery = self._route(agent_id), self._context().recovery
+        if route is None:
+            found = recovery.recover_or_empty(agent_id)
+            if start_of(found.agent.document) is None:
+                never_started = f"agent {agent_id!r} was never started"
+                raise not_hosted(self._statuses, found.head, never_started)
         stops = route is None or RULES[route.situation, LifeEvent.STOP] is Reaction.STOP
-        if not (stops or self._runs_by_log(route)):
+        if not (stops or self._runs_by_log(route) or self._is_borrowed(agent_id)):
             return False
-        self.seize(agent_id, timeout_s, reason).release()
+        try:
+            self.seize(agent_id, timeout_s, reason).release()
+        except AgentOwned as error:
+            head, _ = read_head_and_life(recovery, agent_id)
+            raise not_released(self._statuses, head, error) from None
         return True
+
+    def _is_borrowed(self, agent_id: str) -> bool:
+        """Whether a program may be at work on an unfinished agent, whatever its route says."""
+        head, life = read_head_and_life(self._context().recovery, agent_id)
+        return not life.is_finished and bool(program_refusal(self._statuses, head))
 
     def _runs_by_log(self, route: Route | None) -> bool:
         """Whether a start or a reopening is in the log, which a route does not show yet."""

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -110,6 +110,7 @@ def start(
         )
     except NoTopics:
         if is_placed or not kind:
+            _refuse_programs(load_config(), agent_ids, AgentNotFound)
             raise
         config, routes, lives, views = load_config(), {}, {}, []
         with contextlib.suppress(NoTopics):
@@ -119,7 +120,7 @@ def start(
     if not kind:
         _check_known(config, agent_ids, routes, "; for a new agent, pass its class with --kind")
     kept = not (nodes or is_placed)
-    refused = _refused_starts(lives, routes, force=force, is_kept=kept)
+    refused = _refused_starts(config, lives, routes, force=force, is_kept=kept)
     kinds = {name: kind or routes[name].kind for name in agent_ids if name not in refused}
     results: list[CommandResult] | None = []
     if kinds and kept:
@@ -155,12 +156,14 @@ def _routes_and_lives(
 
 
 def _refused_starts(
-    lives: AgentLives, routes: Mapping[str, Route], *, force: bool, is_kept: bool
+    config: Config, lives: AgentLives, routes: Mapping[str, Route], *, force: bool, is_kept: bool
 ) -> dict[str, CommandResult]:
-    from headwater.cli.agents.refusals import start_refusals
+    from headwater.cli.agents.refusals import program_refusals, start_refusals
     from headwater.fleet.commands import CommandResult
 
     reasons = start_refusals(lives, routes, force=force, is_kept=is_kept)
+    if not is_kept:  # else `hw.start` decides
+        reasons |= program_refusals(config, lives, routes)
     return {
         name: CommandResult(agent_id=name, node_id="", ok=False, error=why)
         for name, why in reasons.items()
@@ -248,9 +251,7 @@ def _warn_of_missing_kinds(kinds: set[str], views: list[ProcessView]) -> None:
 @_send_options
 def stop(agent_ids: AgentIds, **options: Any) -> Exit:
     """Stop agents until they are started again."""
-    config = fleet_config()
-    routes = _routes(config, agent_ids)
-    _check_known(config, agent_ids, routes)
+    config, routes = _hosted(agent_ids)
     what, reason, timeout = f"stop {_names(list(routes))}", options["reason"], options["timeout"]
     if not confirm(what, yes=options["yes"], dry_run=options["dry_run"]):
         return Exit.OK
@@ -319,6 +320,7 @@ def wake(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
     node takes its step when it has one.
     """
     import headwater
+    from headwater.cli.agents.refusals import with_programs
 
     if bool(agent_ids) == (kind is not None):
         raise click.UsageError("pass either ids or --kind")
@@ -331,6 +333,8 @@ def wake(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
             _check_kind(client, kind)
         for agent_id in woken:
             audit_request(client, "wake", agent_id, options["reason"])
+    for refusal in with_programs(client.config, woken if agent_ids else ()).values():
+        say(f"The wake is stored for later: {refusal}")
     if options["as_json"]:
         emit_json([{"agent_id": agent_id} for agent_id in woken])
     else:
@@ -380,9 +384,7 @@ def _send_to_owners(
     kind: str, agent_ids: AgentIds, arguments: Mapping[str, Any] | None = None, **options: Any
 ) -> Exit:
     """Send a command to the nodes that run these agents."""
-    config = fleet_config()
-    routes = _routes(config, agent_ids)
-    _check_known(config, agent_ids, routes)
+    config, routes = _hosted(agent_ids)
     asleep = [route for route in routes.values() if route.is_asleep]
     unplaced = [agent_id for agent_id, route in routes.items() if not route.node_id]
     asleep += (queued := _queued(config, routes)).values()
@@ -402,6 +404,7 @@ def _send_to_owners(
         routes |= place_sleepers(config, asleep, options["timeout"].total_seconds())
         unplaced = [r.agent_id for r in routes.values() if r.is_asleep or not r.node_id]
     if unplaced:
+        _refuse_programs(config, unplaced, AgentOwned)
         raise HeadwaterError(f"no node has {_names(unplaced)}; see `headwater locate`")
     placement = _placement(routes)
     return _send(config, kind, placement, arguments or {}, routes=routes, follows=True, **options)
@@ -471,17 +474,28 @@ def _routes(config: Config, agent_ids: Sequence[str]) -> dict[str, Route]:
 def _check_known(
     config: Config, agent_ids: AgentIds, routes: Mapping[str, Route], advice: str = ""
 ) -> None:
-    from headwater.cli.agents.refusals import program_owners
+    if unknown := [each for each in agent_ids if each not in routes]:
+        _refuse_programs(config, unknown, AgentNotFound)
+        raise AgentNotFound(f"no node has ever run {', '.join(map(repr, unknown))}{advice}")
 
-    if not (unknown := [each for each in agent_ids if each not in routes]):
-        return
-    with reading(config) as recovery:
-        owners = program_owners(recovery, unknown)
-    if owners:
-        name, owner = min(owners.items())
-        advice = advice or "; end that program, or let it run the agent with `headwater.host`"
-        raise AgentNotFound(f"agent {name!r} is owned by the program {owner!r}, not a node{advice}")
-    raise AgentNotFound(f"no node has ever run {', '.join(map(repr, unknown))}{advice}")
+
+def _hosted(agent_ids: AgentIds) -> tuple[Config, dict[str, Route]]:
+    """The settings, and the routes of agents that must all be hosted."""
+    try:
+        config = fleet_config()
+    except NoTopics:
+        _refuse_programs(load_config(), agent_ids, AgentNotFound)
+        raise
+    routes = _routes(config, agent_ids)
+    _check_known(config, agent_ids, routes)
+    return config, routes
+
+
+def _refuse_programs(config: Config, agent_ids: Sequence[str], error: type[HeadwaterError]) -> None:
+    from headwater.cli.agents.refusals import with_programs
+
+    if refusals := with_programs(config, agent_ids):
+        raise error(refusals[min(refusals)])
 
 
 def _start_anywhere(
@@ -566,8 +580,14 @@ def _ask(
     *,
     follows: bool,
 ) -> list[CommandResult]:
+    from headwater.cli.agents.refusals import with_programs
     from headwater.fleet.command_redirects import follow
     from headwater.fleet.commands import CommandClient
+
+    refusals = cache(partial(with_programs, config))
+
+    def are_with_programs(agent_ids: tuple[str, ...]) -> bool:
+        return 0 < len(agent_ids) == len(refusals(agent_ids))
 
     with contextlib.closing(CommandClient(config, user(config))) as control:
         commands = _commands(control, kind, placement, arguments, routes, reason, seconds)
@@ -576,8 +596,13 @@ def _ask(
             control.send(*_commands(control, "start", first, {}, routes, reason, seconds))
         control.send(*commands)
         if follows:
-            return follow(config, control, commands, routes, seconds, partial(_wake, config))
-        return control.wait(commands, seconds).outcomes
+            wake = partial(_wake, config)
+            results = follow(config, control, commands, routes, seconds, wake, are_with_programs)
+        else:
+            results = control.wait(commands, seconds).outcomes
+    absent = tuple(r.agent_id for r in results if r.agent_id and r.detail.get("absent"))
+    reasons = refusals(absent)
+    return [replace(r, error=reasons.get(r.agent_id or "", r.error)) for r in results]
 
 
 def _wake(config: Config, agent_ids: list[str]) -> bool:
@@ -698,7 +723,7 @@ def command(
     if kind == "start":
         routes, lives = _routes_and_lives(config, agent_ids)
         if refused := _refused_starts(
-            lives, routes, force=bool(parsed.get("force")), is_kept=False
+            config, lives, routes, force=bool(parsed.get("force")), is_kept=False
         ):
             reasons = "; ".join(f"{name!r}: {each.error}" for name, each in refused.items())
             raise HeadwaterError(f"no agent was started; {reasons}")

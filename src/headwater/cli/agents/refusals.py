@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
+from headwater.cli.connection import reading
+from headwater.config import Config
 from headwater.diagnostics.text import suggested
 from headwater.fleet.records import Route, RouteStatus
 from headwater.lifecycle.queries.finder import route_of_life
+from headwater.lifecycle.queries.program_owners import program_refusal
+from headwater.lifecycle.queries.status import StatusReader
 from headwater.log.fold import Head
 from headwater.log.lifecycle.entry import FAILED, LifeEntry
 from headwater.recovery import Recovery
@@ -58,7 +62,27 @@ def _why_not(life: LifeEntry, route: Route, *, force: bool, is_kept: bool) -> st
     return ""
 
 
-def program_owners(recovery: Recovery, unhosted: Iterable[str]) -> dict[str, str]:
-    """For those of some agents without a route that have an owner, the name of its process."""
-    heads = (head for head, _ in read_lives(recovery, unhosted).values())
-    return {head.agent_id: head.node_id for head in heads if head.exists and head.owned}
+def with_programs(config: Config, agent_ids: Sequence[str]) -> dict[str, str]:
+    """:func:`program_refusals` for agents that were not read yet."""
+    if not agent_ids:
+        return {}
+    with reading(config) as recovery:
+        return program_refusals(config, read_lives(recovery, agent_ids), {})
+
+
+def program_refusals(
+    config: Config, lives: AgentLives, routes: Mapping[str, Route]
+) -> dict[str, str]:
+    """For each agent that a live program owns, the message. Heartbeats are read only for an owner
+    that the agent's route does not name.
+    """
+    heads = [
+        head
+        for name, (head, _) in lives.items()
+        if head.owned and not (name in routes and routes[name].incarnation == head.incarnation)
+    ]
+    if not heads:
+        return {}
+    with reading(config) as recovery:
+        statuses = StatusReader(recovery)
+        return {head.agent_id: why for head in heads if (why := program_refusal(statuses, head))}

@@ -222,16 +222,18 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
     node. A finished agent is DONE, FAILED or CANCELLED; --json and --follow print its route, which
     is DONE for all three.
     """
+    from headwater.cli.agents.refusals import with_programs
     from headwater.fleet.routes.table import follow_routes
 
     with connected() as client:
         try:
             route = client.locate(agent_id)
         except AgentNotFound:
-            fleet_config()  # its error says more, if no node has ever run
+            if not with_programs(client.config, [agent_id]):
+                fleet_config()  # its error says more, if no node has ever run
             raise
         if not follow:
-            ending = "" if as_json else _ending(client._recovery, route)
+            ending = "" if as_json else _status_by_log(client._recovery, route)
             _print_location(route, _nodes_for(client._recovery, route), as_json, ending)
             return
         _print_change(route, as_json)
@@ -241,12 +243,19 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
                 _print_change(route, as_json)
 
 
-def _ending(recovery: Recovery, route: Route) -> str:
-    """FAILED or CANCELLED for an agent that has ended so. Its route says DONE."""
+def _status_by_log(recovery: Recovery, route: Route) -> str:
+    """The status that a route does not show: FAILED or CANCELLED for an agent that has ended so,
+    and OWNED for one that a program has opened.
+    """
+    from headwater.cli.agents.refusals import program_refusals, read_lives
     from headwater.log.lifecycle.entry import FAILED
     from headwater.recovery.bulk import read_life
 
-    if route.status != "DONE" or (life := read_life(recovery, route.agent_id)).outcome != FAILED:
+    if route.status != "DONE":
+        name = route.agent_id
+        refusals = program_refusals(recovery.config, read_lives(recovery, [name]), {name: route})
+        return f"OWNED: {refusals[name]}" if refusals else ""
+    if (life := read_life(recovery, route.agent_id)).outcome != FAILED:
         return ""
     return "CANCELLED" if life.is_cancelled else "FAILED"
 

@@ -28,6 +28,7 @@ class LifeStatus(StrEnum):
     Notes:
     - "done" and "failed" come from the log, so you see them as soon as ``result`` has reported the
       outcome.
+    - A cancelled agent whose clean-up keeps raising is ``failing``, not ``cancelling``.
     - To judge a lease, the reader compares the owner's clock with its own. If the skew exceeds the
       lease, a live owner's agents appear as ``down`` or ``owner gone``.
     - Only nodes know that a kind has ``max_running``. So while no node runs the kind, a new agent
@@ -110,6 +111,8 @@ def _by_route(
         return Situation.ABANDONED if owner is None else Situation.OPEN
     if route is not None and route.status is RouteStatus.DONE:
         return _after_finishing(head, life, route, owner)
+    if head.owned and is_program(owner):  # it also works on a stopped or paused agent
+        return Situation.BORROWED
     if route is not None and route.status is not RouteStatus.RUNNING:
         return route.situation
     if route is not None and route.is_asleep and not head.owned:
@@ -131,11 +134,9 @@ def _after_finishing(
 
 
 def _by_owner(agent_id: str, owner: NodeProcess | None) -> Situation:
-    """The situation of an agent that should run, and has an owner."""
+    """The situation of an agent that should run, and whose owner is a node or has died."""
     if owner is None or owner.mode is NodeMode.FENCED:
         return Situation.DOWN
-    if owner.beat.role is not ProcessRole.NODE:
-        return Situation.BORROWED
     report = owner.agents.get(agent_id)
     if report is None or report.state is AgentMode.DONE:  # that report does not say how it ended
         return Situation.RUNNING
@@ -143,6 +144,11 @@ def _by_owner(agent_id: str, owner: NodeProcess | None) -> Situation:
     if is_retried or report.state is AgentMode.BACKING_OFF:
         return Situation.FAILING
     return Situation.LIMITED if is_cause(report.cause, QUEUED) else Situation[report.state.name]
+
+
+def is_program(owner: NodeProcess | None) -> bool:
+    """Whether an owner is live, and is not a node."""
+    return owner is not None and owner.beat.role is not ProcessRole.NODE
 
 
 def is_queued(

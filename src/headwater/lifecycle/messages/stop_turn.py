@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from headwater.errors import AgentNotFound, ConfigError
+from headwater.lifecycle.lifecycle import Lifecycle
 from headwater.lifecycle.queries.confirmation import ask_again
+from headwater.lifecycle.queries.program_owners import refuse_unhosted
 from headwater.log.lifecycle.waits import is_input
 from headwater.log.messages.inboxes import inbox_id, messages_of
 from headwater.producer.messages.inboxes import message_key
-from headwater.producer.sessions.context import Context
 from headwater.recovery import Recovered
 from headwater.state.ids import prefixed_id
 from headwater.state.model import Document
@@ -31,8 +32,9 @@ from headwater.state.runtime.turn_stop import (
 from headwater.state.values.codec import pack
 
 
-def send_stop(context: Context, agent_id: str, key: object, seen: TurnPlace | None) -> int:
+def send_stop(lifecycle: Lifecycle, agent_id: str, key: object, seen: TurnPlace | None) -> int:
     """Returns the stop's id, or 0 without a turn. The inbox's limits apply only to repetitions."""
+    context = lifecycle.context
     newest, name = context.replica.newest, message_key(key)
 
     def read() -> tuple[list[StoredMessage], Recovered]:
@@ -45,6 +47,7 @@ def send_stop(context: Context, agent_id: str, key: object, seen: TurnPlace | No
     document = found.agent.document
     if outcome_of(document) or is_cleaning(document):
         return 0
+    refuse_unhosted(lifecycle.statuses, context.recovery, found)
     is_under_way = _is_under_way(agent_id, document)
     has_turn = is_under_way or _is_queued(document, messages)
     if not (has_turn or name):  # a key is stored all the same, for its repetition

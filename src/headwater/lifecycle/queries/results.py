@@ -71,7 +71,11 @@ _DOING = {
     Situation.QUEUED: "it waits for a place within max_running or max_running_per_label",
     Situation.LIMITED: "it waits for a limit, or for a place within max_running",
     Situation.READ_ONLY: "its node has made it read-only",
-    Situation.BORROWED: "a program has opened it",
+    Situation.IDLE: "it is not started; `headwater start ID --kind KIND` has a node run it",
+    Situation.ABANDONED: (
+        "its program has ended without releasing it. If that was killed and had passed kind=, "
+        "`headwater services` moves it to a node; otherwise use `headwater start ID --kind KIND`"
+    ),
     Situation.DOWN: "its node is down; see `headwater nodes`",
 }
 """What a route does not tell."""
@@ -218,6 +222,8 @@ class ResultWatch(FollowedAgent):
             return None, doing
         if situation is Situation.FAILING and report is not None:
             return situation, _last_failure(report)
+        if situation in (Situation.OPEN, Situation.BORROWED):
+            return situation, f"the program {self.head.node_id!r} has opened it"
         return situation, _DOING.get(situation, doing)
 
     def _begin(self) -> None:

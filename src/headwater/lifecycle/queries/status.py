@@ -22,6 +22,7 @@ from headwater.fleet.routes.directory import AgentDirectory, RecentRoute
 from headwater.fleet.routes.status import (
     STATUSES,
     LifeStatus,
+    is_program,
     is_queued,
     life_of,
     needs_state,
@@ -157,6 +158,10 @@ class StatusReader:
         report = None if owner is None else owner.agents.get(head.agent_id)
         found = self._situation(head, life, route, owner)
         return self._or_queued(found, route, self._live, self.places), report
+
+    def is_with_program(self, head: Head) -> bool:
+        """Whether a live process owns the agent that is not a node."""
+        return is_program(self._owner(head, self._live))
 
     def nodes(self) -> list[NodeProcess]:
         """All nodes with a heartbeat in the last minute, without their agents."""

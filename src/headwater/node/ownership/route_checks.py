@@ -90,13 +90,26 @@ class RouteChecks:
                 self._adopt_status(slot, route)
                 return None
             if is_kept and self._life.lives.has_epoch(found, session.epoch - 1):
-                return None
+                if not (reason := self._why_not_continued(found, slot.kind)):
+                    return None
+                undo_claim(session)
+                return AgentNotFound(f"agent {slot.agent_id!r} is not continued: {reason}")
             undo_claim(session)
         except HeadwaterError as error:
             session.release_soon()
             return error
         self.remove_if_void(slot.agent_id)
         return AgentNotFound(f"agent {slot.agent_id!r} was deleted, or is no longer started")
+
+    def _why_not_continued(self, found: Recovered, kind: AgentKind) -> str:
+        """Why not to run an agent as the ``kind`` that its dead program has named."""
+        document = found.agent.document
+        if not document["session_id"]:
+            return "its program died before the first change, so it has no task"
+        start = start_of(document)
+        if start is not None and self._kinds.get(start.kind) is not kind:
+            return f"it was started as kind {start.kind!r}, not {kind.name!r}"
+        return ""
 
     def _adopt_status(self, slot: AgentSlot, route: Route) -> None:
         """An agent may have been paused while its claim waited. The known route may lack a resume,

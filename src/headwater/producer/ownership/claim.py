@@ -112,10 +112,10 @@ def may_be_undone(head: Head) -> bool:
     return ends_with_claim and is_marked and mark != current_mark
 
 
-def same_session(recovered: Recovered) -> Claimant:
+def same_session(recovered: Recovered, kind: str = "") -> Claimant:
     """A claimant that continues the agent of another process, and keeps the agent's session id."""
     session = recovered.agent.document["session_id"] or f"session-{secrets.token_hex(6)}"
-    return Claimant(agent_id=recovered.agent_id, session_id=session, request_id=None)
+    return Claimant(agent_id=recovered.agent_id, session_id=session, request_id=None, kind=kind)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

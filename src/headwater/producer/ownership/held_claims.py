@@ -27,7 +27,7 @@ log = logging.getLogger("headwater.release")
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 5.0
 _REPORTED = 500
-"""The most agents in a client's heartbeat."""
+"""The most agents in the range of a client's heartbeat, and the most new ones besides."""
 _RESTART = Restart(longest_s=0.5)
 """The thread restarts soon, since other agents wait. Each failed agent has its own back-off."""
 
@@ -61,6 +61,8 @@ class Claims:
         self._partitions = partitions
         self._lease = lease
         self._live: dict[bytes, AgentReport] = {}
+        self._unlisted: dict[bytes, AgentReport] = {}
+        """The live claims with a kind that no heartbeat has listed yet."""
         self._reported_through = ""
         """The next heartbeat lists the agents whose ids sort after this one."""
         # A SimpleQueue, because destructors call its put(), at any instruction of any thread.
@@ -83,15 +85,26 @@ class Claims:
             # The thread starts here, and stays: a destructor that calls give_up cannot start one.
             self._loops.on_demand("release", self._run, _RESTART, self._lock)
         self._live.update(claims)
+        self._unlisted.update({nonce: each for nonce, each in claims.items() if each.kind})
+
+    def announce(self, nonce: bytes) -> None:
+        """List a claim in a heartbeat soon. If it has a kind, wait for that: a node continues only
+        the agents of which detectors know.
+        """
+        self._lease.announce(wait=nonce in self._unlisted)
+        for _ in range(len(self._unlisted) // _REPORTED + 1):
+            if nonce in self._unlisted:
+                self._lease.announce(wait=True)
 
     def discard(self, *nonces: bytes) -> None:
         """Forget claims without releasing their agents, which this process will claim again."""
         for nonce in nonces:
             self._live.pop(nonce, None)
+            self._unlisted.pop(nonce, None)
 
     def report(self, detailed: bool) -> dict[str, Any]:
         """The fields of a client's next heartbeat: its agents, or the next ones if there are too
-        many for one heartbeat.
+        many for one heartbeat. New agents with a kind do not wait for their turn.
         """
         if not detailed:
             return {}
@@ -102,12 +115,16 @@ class Claims:
         listed = remaining[:_REPORTED]
         has_more = len(listed) < len(remaining)
         self._reported_through = listed[-1] if has_more else ""
+        agents = {agent_id: live[agent_id] for agent_id in listed}
+        for nonce, report in list(self._unlisted.items())[:_REPORTED]:
+            agents[report.agent_id] = report
+            self._unlisted.pop(nonce, None)
         return {
             # Complete within this range of ids: readers drop the other agents in it.
             "agents_complete": True,
             "agents_after": after,
             "agents_through": self._reported_through,
-            "agents": [live[agent_id].to_record() for agent_id in listed],
+            "agents": [report.to_record() for report in agents.values()],
         }
 
     def give_up(

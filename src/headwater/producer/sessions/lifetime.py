@@ -10,6 +10,7 @@ from dataclasses import replace
 from headwater.concurrency.staged import Staged, alone, apart, in_batch, shared
 from headwater.concurrency.threads import current_caller
 from headwater.diagnostics.crash_points import crash_point
+from headwater.diagnostics.text import suggested
 from headwater.errors import AgentNotFound, AgentOwned, AuthenticationFailed, HeadwaterError
 from headwater.log.fold import Head
 from headwater.log.lifecycle.deletions import ERASES, KEEPS, WITH_OWNER
@@ -22,7 +23,7 @@ from headwater.producer.steps.waits import refuse_own_claim
 from headwater.recovery import Recovered
 from headwater.state.runtime.entries import runtime_of
 from headwater.state.runtime.inbox import InboxCursor
-from headwater.state.runtime.lifecycle import outcome_of
+from headwater.state.runtime.lifecycle import outcome_of, start_of
 
 log = logging.getLogger("headwater.session")
 
@@ -237,6 +238,24 @@ def releasing[AnySession: (Session, UnclaimedSession, Session | UnclaimedSession
         session.release()
     finally:
         session.release_soon()  # in case an exception, as from a signal, ended the release early
+
+
+@contextmanager
+def warning_if_unfinished(session: Session | UnclaimedSession) -> Iterator[None]:
+    """Log that no node continues an agent with a kind, if its program's block raises. The program
+    may catch the exception and open the agent again, so only its death moves the agent.
+    """
+    try:
+        yield
+    except BaseException:
+        document, name, kind = session._document, session.agent_id, session._who.kind
+        is_unfinished = document["session_id"] and not outcome_of(document)
+        if kind and is_unfinished and not (session.ended or start_of(document)):
+            log.warning(
+                "agent %s is released unfinished; open it again, or run it on a node with %s",
+                name, suggested("start", name, kind=kind),
+            )  # fmt: skip
+        raise
 
 
 def releasing_in_batch(session: Session) -> Staged[None]:

@@ -46,6 +46,8 @@ CASES = [
     ("idle", FREE, NO_LIFE, None, None),
     ("owned", HELD, NO_LIFE, None, owner(role=ProcessRole.CLIENT)),
     ("owned", HELD, STARTED, route(), owner(role=ProcessRole.CLIENT)),
+    ("owned", HELD, STARTED, route("STOPPED"), owner(role=ProcessRole.CLIENT)),
+    ("owned", HELD, STARTED, route("PAUSED"), owner(role=ProcessRole.CLIENT)),
     ("owner gone", HELD, NO_LIFE, None, None),
     ("pending", FREE, STARTED, route(), None),
     ("pending", FREE, STARTED, None, None),

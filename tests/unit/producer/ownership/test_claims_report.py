@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -36,3 +37,25 @@ def test_heartbeats_list_the_claims_of_a_process(monkeypatch: pytest.MonkeyPatch
     claims.discard(b"a", b"d")
     assert listed() == {"b": "B", "c": "C", "e": "E"}
     assert claims.report(False) == {}
+
+
+def test_a_new_claim_with_a_kind_is_listed_before_its_announcement_returns(monkeypatch):
+    monkeypatch.setattr(held_claims, "_REPORTED", 2)
+    listed: list[str] = []
+
+    def announce(*, wait):
+        if wait:
+            listed.extend(each["agent_id"] for each in claims.report(True)["agents"])
+
+    lease: Any = SimpleNamespace(announce=announce)
+    claims = Claims(Config(bootstrap_servers="127.0.0.1:1"), 1, lease)
+    kinds = dict.fromkeys("abcdefghij", "") | dict.fromkeys("vwxyz", "K")
+    claims.add({n.encode(): AgentReport(agent_id=n, kind=kind) for n, kind in kinds.items()})
+    claims.announce(b"j")
+    assert listed == []
+    claims.announce(b"z")
+    assert set("vwxyz") <= set(listed)
+    listed.clear()
+    claims.announce(b"v")
+    assert listed == []
+    claims.close(5)
