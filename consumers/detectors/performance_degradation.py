@@ -6,6 +6,11 @@ each kind on each node come from heartbeats, in windows of two seconds; figures 
 and the brokers come from the metrics of ``streams/insights``. Pure; times come from the records.
 
 A bad window does not count if the whole fleet's round trip to Kafka has risen enough to explain it.
+
+Notes:
+- If a kind has both quick and slow steps, a slowdown of only the quick ones may go unreported.
+- A slowdown on all nodes may be attributed to one node, whose agents are then restarted or moved.
+  That interrupts only idempotent calls.
 """
 
 from __future__ import annotations

@@ -231,7 +231,12 @@ class Fenced(TerminalError):
 
 
 class AgentNotFound(TerminalError):
-    """The log holds no such agent, or it was deleted."""
+    """The log holds no such agent, or it was deleted.
+
+    Notes:
+    - A message to an agent that is expiring either calls off the expiry, or is treated as if the
+      agent were gone. Then ``send`` raises this error, or starts a new agent if it has ``start``.
+    """
 
 
 class PointNotFound(TerminalError):
@@ -398,7 +403,12 @@ class AgentOwned(RetryableError):
 
 
 class InboxFull(RetryableError):
-    """An agent has too many unread messages; this one was not sent."""
+    """An agent has too many unread messages; this one was not sent.
+
+    Notes:
+    - A backlog cannot block an approval: a full inbox accepts a message if the agent waits for its
+      name and has no unread message with that name.
+    """
 
 
 class ResultTimeout(RetryableError, TimeoutError):
@@ -450,4 +460,8 @@ class TooStale(Unavailable):
 
 
 class WrongClock(Unavailable):
-    """This machine's clock is over 15 minutes off Kafka's, so the write was not sent."""
+    """This machine's clock is over 15 minutes off Kafka's, so the write was not sent.
+
+    Notes:
+    - Retention refuses such a clock too. ``headwater doctor`` warns if a clock is a minute off.
+    """

@@ -1,4 +1,9 @@
-"""The newest record of each key among more records than memory holds."""
+"""The newest record of each key among more records than memory holds.
+
+A temporary SQLite table finds them, so the backup's memory hardly grows with the number of agents.
+Merging a slice of the keys at a time would read the backup once for each slice, so the time would
+grow with the square of its size.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 A key store should hold one key, protected by the store's password. A PKCS #12 trust store, or a key
 store with Java 8's ciphers, needs the package ``cryptography``. The insights service needs it for
 any PKCS #12 key store.
+
+A trust store must contain the root certificate, although Java also accepts an intermediate one.
 """
 
 from __future__ import annotations

@@ -66,6 +66,12 @@ class HeadwaterMiddleware(AgentMiddleware[Any, Any]):
       the opposite order, the effect stays unknown, and a node stops the agent until you decide it.
     - The ``general-purpose`` sub-agent of deepagents has all of the main agent's tools, but does
       not inherit this middleware.
+    - With deepagents, define that sub-agent yourself to give it the middleware, and mark the tool
+      ``task`` as idempotent.
+    - Recorded results count toward ``max_state_bytes`` for ``effects_keep``, which is 7 days by
+      default. Shorten that time for long chats with large results.
+    - In a ``hw.agent()`` block, the graph needs a checkpointer, and you continue an interrupted run
+      with the input None.
     """
 
     def __init__(self, *, idempotent: Iterable[Any] | bool = ()) -> None:

@@ -118,6 +118,10 @@ class Schedule:
       ``cron`` at level INFO, and warns you if the seconds seem to be in the last field.
     - Nodes of a release without schedules do not run them. If a schedule is failing, ``headwater
       nodes --agents`` shows its error.
+    - A paused or stopped run has not finished, so it blocks its schedule unless ``overlap`` is
+      "allow".
+    - The last ``hw.schedule`` wins, so an old program that restarts during a deploy puts its old
+      definition back.
     """
 
     name: str

@@ -4,6 +4,9 @@ Run as a script with the owner's pipe as standard input. It leads the process gr
 brokers join, so it needs no list of them, and cannot hit a process that took over a dead one's id:
 when the pipe ends without a farewell, it kills its own group. It imports nothing of Headwater and
 next to nothing of Python, to be up in 15 ms.
+
+``PR_SET_PDEATHSIG`` cannot replace it: that exists only on Linux, and fires when the starting
+thread ends.
 """
 
 import os

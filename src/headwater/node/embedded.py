@@ -92,6 +92,11 @@ def host(
       ``worker_shutdown``.
     - With encryption, the block removes the text of uncaught errors and warnings from the process's
       log, because it could quote a state.
+    - With gunicorn's ``--preload``, open the node in the hook ``post_worker_init``.
+    - With Celery's default pool, open the node on ``worker_process_init`` and close it on
+      ``worker_process_shutdown``. Set ``worker_proc_alive_timeout`` to 60, or Celery kills a
+      process that needs over 4 s to start.
+    - Pools of gevent or eventlet are refused.
     """
     check_real_threads()
     try:

@@ -2,6 +2,9 @@
 
 Libraries cannot limit every wait: a frozen database server and a hung network mount block them for
 ever. So each call runs in a thread of its own, which the caller abandons at the limit.
+
+An abandoned write may still complete, so the process refuses other writes of that key until the
+thread has ended.
 """
 
 from __future__ import annotations

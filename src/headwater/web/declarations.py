@@ -118,6 +118,18 @@ class Exposed:
       needs an operator. After ``Reconnect``, the turn continues. Any other error means that the
       turn or the agent has failed, or that an answer was refused.
     - Offer a stop button from ``RUN_STARTED`` on. A stop drops the draft and ends the open run.
+    - A run delivers new messages in order. An assistant's message counts as an answer if it has
+      content or tool calls. An edited message gets the error ``MessageEdited``, and files or an
+      empty text get a 422. No part of such a request is stored.
+    - From messages that are not the user's, a run uses only the ids, to learn what the client has.
+      It sends a further ``MESSAGES_SNAPSHOT`` only if the conversation has changed.
+    - You can repeat a run after ``Waiting``.
+    - A shown field is absent until the agent has set it.
+    - In assistant-ui, a load at an open question, or a reconnection, leaves an empty assistant
+      message in the thread until the next run. After a reconnection, the interrupted answer appears
+      whole, without further streaming.
+    - With ``headwater up`` and ``headwater web``, a URL contains the agent's own id, so two kinds
+      cannot use the same id.
     """
 
     def __init__(
@@ -226,6 +238,10 @@ class WebLimits:
 
     A body can have ``body_bytes``, by default 1 MiB. Unless you set that, the body of an AG-UI run
     can have 8 MiB, since clients upload their history.
+
+    Notes:
+    - An AG-UI run can list up to 100,000 messages, with at most 1 MiB for one text or for its
+      answers.
     """
 
     body_bytes: int = _DefaultBytes(1 << 20)

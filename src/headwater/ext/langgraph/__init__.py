@@ -52,6 +52,13 @@ Notes:
 - The rewind after a restore includes the thread's subgraphs and answers.
 - The self-test for an untested LangGraph needs no Kafka, and runs none of your code. If it fails,
   the node does not start, and answers wait in their inboxes.
+- To continue with a renamed graph node, schedule it with ``graph.update_state(config, values,
+  as_node=predecessor)``, and run ``headwater resume ID``. It then asks its question again.
+- ``update_state`` drops a waiting graph node that a ``Send`` or ``Command(goto=...)`` has
+  scheduled. To keep it, name it in the update, as in ``Command(update=values, goto="close")``.
+- Processes with different versions of LangGraph can share a thread, unless it has a channel type
+  that one of them lacks.
+- ``DeltaChannel`` works from LangGraph 1.2, and ``TranscriptChannel`` from 1.3.2.
 """
 
 from importlib import metadata

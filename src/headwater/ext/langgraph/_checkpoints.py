@@ -1,4 +1,11 @@
-"""Between LangGraph's checkpoints and their stored form, and the rules for adding one. No I/O."""
+"""Between LangGraph's checkpoints and their stored form, and the rules for adding one. No I/O.
+
+A checkpoint whose ancestors are pruned inherits the writes of their delta channels. LangGraph's
+Agent Server looks for those writes by following parents, and takes a missing parent for an empty
+channel. So the saver presents them as one synthetic parent, ``ID:past``. Keeping the ancestors
+could keep thousands of checkpoints. Writing the channel's value into the checkpoint would need the
+channel's reducer, which a saver does not have.
+"""
 
 from __future__ import annotations
 

@@ -34,6 +34,10 @@ def copy_threads(
     """Copy threads (None: all) with their whole history; returns the ids of those that exist.
 
     The source is only read. Calling it again adds what is missing.
+
+    Notes:
+    - For a large database, pass the thread ids, because the PostgreSQL saver loads everything that
+      it lists into memory.
     """
 
     def ask(method: str, **arguments: Any) -> Any:

@@ -6,6 +6,9 @@ rules keep a turn from being hidden:
 - A process that has read a thread makes only higher ids from then on, as with a Lamport clock.
 - A run continues the latest checkpoint or is refused, unless it has asked for a branch by naming a
   checkpoint.
+
+The log's order cannot replace the ids, because LangGraph's replay of subgraphs and older releases
+compare them.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@ Notes:
 - Idempotent reads may precede the turn's first ``ctx.receive``, if no value such as ``ctx.uuid()``
   does. For another function, ``stop_turn`` raises ``ConfigError``, or has no effect if the state
   does not show that yet.
+- A stop adds an entry about finished calls to the conversation, so that the model does not repeat
+  them.
 """
 
 from __future__ import annotations

@@ -10,6 +10,10 @@ The property ``group.protocol`` forces a protocol. After an upgrade to Kafka 4, 
 classic until all its instances stop at the same time. A service exits if its group refuses it, or
 if it cannot join on a healthy cluster after about a minute with each protocol. During an outage, it
 waits.
+
+Notes:
+- If a service stops just after it has joined its consumer group, its partitions may wait for one
+  session timeout.
 """
 
 from __future__ import annotations

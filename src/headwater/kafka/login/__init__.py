@@ -13,4 +13,10 @@ Notes:
   tested, each client logs in separately, and insights refuses them.
 - Insights ignores ``ssl.curves.list``, ``ssl.sigalgs.list``, ``ssl.providers`` and
   ``ssl.engine.*``.
+- If an OAuth provider is down, a process uses its old token until that expires. Calls then raise
+  ``Unavailable`` until the provider answers again.
+- For a provider other than OIDC or MSK, set ``oauth_cb`` to your own ``module:function``. The
+  function receives ``sasl.oauthbearer.config``, and returns ``(token, expiry)``, with the expiry in
+  seconds since 1970.
+- To pass a certificate or key as text, replace ``.location`` in its property with ``.pem``.
 """

@@ -29,6 +29,9 @@ Notes:
 - A step that calls another agent needs a key, because the step may be repeated. An async step
   awaits ``AsyncClient(self.hw).call(...)``. A blocking call there raises `ConfigError`, as does a
   call to the step's own agent. A Harness runs one step at a time, so test these on a broker.
+- If a call raises because the agent is paused, its message may be stored. Use the same key once the
+  agent is resumed.
+- Keys outlast a restore, so answer a restored agent with a new key.
 """
 
 from __future__ import annotations

@@ -109,6 +109,8 @@ class Source:
     - For more, pass one of these names to ``help()``: "headwater.node.sources.intake" (offsets and
       backlogs), "headwater.node.sources.outages", or "headwater.node.sources.redelivery" (dead
       letters).
+    - Cancelling agents does not stop their source. Later records start new agents, unless ``where``
+      rejects them.
     """
 
     topic: str

@@ -41,6 +41,8 @@ class RetryAfter(Exception):
       from 0.1 s up to 8 s, until a step completes. The limit pauses only for the time in the
       header.
     - Your own ``RetryAfter`` is never lengthened in this way. ``RetryAfter(0)`` always waits 0.1 s.
+    - Only the agent's node knows the retry time, so an agent that moves is retried early. For a
+      long delay, use ``ctx.sleep``.
     """
 
     def __init__(self, when: datetime | DurationLike, reason: str = "") -> None:
