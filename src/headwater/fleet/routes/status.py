@@ -161,10 +161,11 @@ def is_queued(
     """
     if route is None or not route.pending or route.needed_version:
         return False
+    reports = [report for process in live if (report := process.kinds.get(route.kind))]
+    counts = [each.queued for each in reports if each.queued is not None]
     if is_cause(route.cause, QUEUED):
-        return True
-    reports = (process.kinds.get(route.kind) for process in live)
-    counts = [each.queued for each in reports if each and each.queued is not None]
+        # An agent of a kind without limits was given back for lack of a thread, and needs a node.
+        return bool(counts) or not reports
     return any(counts) or (bool(counts) and lacks_place(route))
 
 
