@@ -380,6 +380,21 @@ def test_a_version_that_stalls_is_compared_with_the_agents_own_pace() -> None:
             assert "changes again" in detector.cleared(found[0].event(0, "d"), now_s)
 
 
+@pytest.mark.parametrize(("is_one_step", "expected"), [(True, []), (False, ["version"])])
+def test_a_slow_step_after_quick_changes_is_no_standstill(is_one_step, expected):
+    """Its deadline limits it. Many steps without a change have no such limit."""
+    processes = {}
+    detector = TimeoutDetector(processes, RouteTable())
+    for second in range(1, 120):
+        began_s = min(second, 25) if is_one_step else second
+        report = agent(epoch=1, version=min(second, 25), step_started_at=1000 * began_s)
+        processes["n"] = process(agents=[report], at_s=second, sent_at=1000 * second)
+        detector.take(processes["n"])
+    assert [
+        each.subject for each in detector.findings(second) if each.subject != "step"
+    ] == expected
+
+
 @given(st.lists(st.floats(-1e6, 1e6), min_size=3, max_size=60), st.floats(-1e9, 1e9))
 def test_an_outlier_hardly_changes_median_and_deviation(values: list[float], wild: float) -> None:
     """The median stays between two neighbours of the previous one."""
