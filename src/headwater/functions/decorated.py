@@ -20,7 +20,8 @@ class DecoratedAgent(HostedAgent):
     OPTIONS = frozenset(HostedAgent.__annotations__) - {"hw", "continues_after_clean_up"}
 
     body: ClassVar[Callable[..., Any]]
-    takes_task: ClassVar[bool]
+    argument_count: ClassVar[int]
+    """1 if the body takes no task."""
     deadline = timedelta(minutes=10)
 
 
@@ -46,13 +47,14 @@ def check_options(what: str, options: Mapping[str, Any], known: frozenset[str]) 
         raise ConfigError(f"a {what} has no option {unknown[0]}=; it has {sorted(known)}")
 
 
-def members_of(body: Any, options: Mapping[str, Any], *, first: str) -> dict[str, Any]:
-    """The attributes of the class for ``body``. Errors call its first parameter ``first``."""
+def members_of(body: Any, options: Mapping[str, Any], *parameters: str) -> dict[str, Any]:
+    """The attributes of the class for ``body``, which may leave out the last of ``parameters``."""
     is_generator = inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)
     if is_generator or not hasattr(inspect.unwrap(body), "__code__"):
         raise ConfigError(f"expected a function without `yield`, not {describe(body)}")
     members = {name: getattr(body, name) for name in ("__module__", "__qualname__", "__doc__")}
-    members |= {**options, "body": staticmethod(body), "takes_task": _takes_task(body, first)}
+    members |= {**options, "body": staticmethod(body)}
+    members["argument_count"] = _count_arguments(body, parameters)
     members["types"] = _AnnotatedTypes(options.get("types", ()))
     return members
 
@@ -62,13 +64,15 @@ def is_async(body: Callable[..., Any]) -> bool:
     return any(map(inspect.iscoroutinefunction, (body, inspect.unwrap(body))))
 
 
-def _takes_task(body: Callable[..., Any], first: str) -> bool:
-    for given in ((None, None), (None,)):
+def _count_arguments(body: Callable[..., Any], parameters: Sequence[str]) -> int:
+    """How many of ``parameters`` it gets: the task if it accepts one, and more only if it must."""
+    for count in (2, 1, len(parameters)):
         try:
-            inspect.signature(body).bind(*given)
+            inspect.signature(body).bind(*parameters[:count])
         except TypeError:
             continue
-        return len(given) == 2
+        return count
+    forms = (f"({', '.join(parameters[:count])})" for count in range(len(parameters), 0, -1))
     raise ConfigError(
-        f"{body.__name__} must take ({first}, task) or ({first}); put more values in the task"
+        f"{body.__name__} must take {' or '.join(forms)}; put more values in the task"
     )

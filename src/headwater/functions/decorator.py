@@ -41,7 +41,7 @@ class _FunctionAgent(DecoratedAgent, ReplayedAgent):
         context = (AsyncFunctionContext if is_async else FunctionContext)(turn)
 
         def arguments() -> tuple[Any, ...]:
-            task = (turn.copies.task(task_annotation(body)),) if self.takes_task else ()
+            task = (turn.copies.task(task_annotation(body)),) if self.argument_count > 1 else ()
             return context, *task
 
         if not (is_async or self.refuses_clock):
@@ -115,6 +115,6 @@ def function(body: Any = None, /, **options: Any) -> Any:
     check_options("function", options, DecoratedAgent.OPTIONS)
     if body is None:
         return partial(function, **options)
-    members = members_of(body, options, first="ctx")
+    members = members_of(body, options, "ctx", "task")
     clauses_of(inspect.unwrap(body).__code__.co_filename)  # before a deploy replaces it
     return type(body.__name__, (_AsyncFunction if is_async(body) else _PlainFunction,), members)

@@ -7,6 +7,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, overload
 
+from headwater.client.aio import AsyncClient
 from headwater.errors import ConfigError, describe
 from headwater.functions.decorated import DecoratedAgent, check_options, is_async, members_of
 from headwater.functions.inputs import converted_task
@@ -34,12 +35,16 @@ class _Loop(DecoratedAgent, LoopAgent):
         """The task in its annotated class, if it is still JSON; else None. The caller stores it,
         since a field's default may be a new UUID or the time.
         """
-        annotation = task_annotation(type(self).body) if self.takes_task else None
+        annotation = task_annotation(type(self).body) if self.argument_count > 1 else None
         return None if annotation is None else converted_task(_task_of(session), annotation)
 
     def call_body(self, agent: Any, session: Session) -> Any:
-        body = type(self).body
-        return body(agent, _task_of(session)) if self.takes_task else body(agent)
+        arguments = [agent]
+        if self.argument_count > 1:
+            arguments.append(_task_of(session))
+        if self.argument_count > 2:
+            arguments.append(self.hw if agent is session else AsyncClient(self.hw))
+        return type(self).body(*arguments)
 
 
 def _task_of(session: Session) -> Any:
@@ -84,6 +89,7 @@ def loop(**options: Any) -> Callable[[Callable[..., Any]], type[HostedAgent]]: .
 def loop(body: Any = None, /, **options: Any) -> Any:
     """Make a kind of hosted agents of ``body(agent, task)``, a plain or async function that keeps
     its position in the agent's state. It gets a :class:`Session` or an :class:`AsyncSession`.
+    A third parameter without a default gets the node's :class:`Client` or :class:`AsyncClient`.
 
     After an error, a crash, a move or a pause, a node calls it again from its first line, with the
     stored state. Nothing is replayed. It returns its result, :class:`Failed`, or a :class:`Wait`
@@ -113,7 +119,7 @@ def loop(body: Any = None, /, **options: Any) -> Any:
     check_options("loop", options, _OPTIONS)
     if body is None:
         return partial(loop, **options)
-    members = members_of(body, options, first="agent")
+    members = members_of(body, options, "agent", "task", "hw")
     if (decide := options.get("decide_effects")) is not None:
         if not callable(decide) or (is_async(decide) and not is_async(body)):
             raise ConfigError(

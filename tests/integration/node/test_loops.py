@@ -279,9 +279,9 @@ def test_a_pause_ends_a_loop_however_it_changes_its_state(hw, name, way):
                 state.step += 1
 
     @headwater.loop(kind=name)
-    async def endless(agent):
+    async def endless(agent, _, client):
         while True:
-            work = advance(agent, headwater.AsyncClient(running.client))
+            work = advance(agent, client)
             await (asyncio.create_task(work) if way == "task" else work)
 
     with node(hw, endless) as running:

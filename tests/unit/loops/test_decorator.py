@@ -161,6 +161,26 @@ def test_a_task_from_json_is_converted_once():
             harness.start("b", kind=ordering, task={"pages": "two"})
 
 
+def test_a_third_parameter_gets_the_connection_unless_it_has_a_default():
+    @headwater.loop
+    def plain(agent, other, hw):
+        return hw.get(other).state.task
+
+    @headwater.loop
+    async def with_tasks(agent, other, hw):
+        return (await hw.get(other)).state.task
+
+    @headwater.loop
+    def optional(agent, task, model="small"):
+        return model
+
+    with Harness(plain, with_tasks, optional) as harness:
+        harness.start("a", kind=optional, task=7)
+        harness.start("b", kind=plain, task="a")
+        harness.start("c", kind=with_tasks, task="a")
+        assert [harness.result(each) for each in "abc"] == ["small", 7, 7]
+
+
 def test_a_program_can_call_the_body_but_not_the_kind():
     kind = as_loop(False, lambda state: state.messages.append("a"))
     with Harness() as harness, harness.hw.agent("a") as agent:
@@ -177,7 +197,7 @@ async def _decide(agent, effects):
 @pytest.mark.parametrize(
     ("body", "options", "error"),
     [
-        (lambda: None, {}, r"must take \(agent, task\) or \(agent\)"),
+        (lambda: None, {}, r"must take \(agent, task, hw\) or \(agent, task\) or \(agent\)"),
         (lambda agent: (yield), {}, "without `yield`"),
         (lambda agent: None, {"pause": "1s"}, "a loop has no option pause="),
         (lambda agent: None, {"decide_effects": 3}, "must be a function"),
