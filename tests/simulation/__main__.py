@@ -26,19 +26,21 @@ from tests.simulation.scenario import (
     Scenario,
     draw,
     draw_backlog,
+    draw_loops,
     draw_programs,
     draw_silence,
     with_disaster,
 )
 
 STORY_LINES = 60
-MODES = ("lives", "backlog", "silence", "programs", "functions", "controls", "disasters")
+MODES = ("lives", "backlog", "silence", "programs", "functions", "controls", "loops", "disasters")
 NAMES = (
     *{**FAULTS, **ACTIVITIES, **LIVES, **SOURCES, **STEADY, **BACKLOG, **SILENCE, **PROGRAMS},
     *DISASTERS,
     "cancellations",
     "functions",
     "controls",
+    "loops",
 )
 
 
@@ -63,6 +65,7 @@ def arguments() -> argparse.Namespace:
     mode.add_argument("--programs", action="store_true", help="only runs of generated programs")
     mode.add_argument("--functions", action="store_true", help="only runs of generated functions")
     mode.add_argument("--controls", action="store_true", help="only runs of operators' commands")
+    mode.add_argument("--loops", action="store_true", help="only runs of agents' own loops")
     parser.add_argument(
         "--disasters", action="store_true", help="rebuild or restore each run of lives or programs"
     )
@@ -189,6 +192,8 @@ def main() -> int:
         scenario_of = partial(draw_programs, form="functions")
     if given.controls or "controls" in (given.only or ()):
         scenario_of, without = partial(draw_programs, form="controls"), (*without, *DISASTERS)
+    if given.loops or "loops" in (given.only or ()):
+        scenario_of = draw_loops
     scenarios = (scenario_of(seed, given.only, without, given.focus) for seed in seeds)
     return search(map(with_disaster, scenarios) if given.disasters else scenarios, given)
 

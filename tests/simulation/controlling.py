@@ -151,22 +151,14 @@ class ControllingWorld(ProgramWorld):
     def _operate(self, name, kind):
         rng, config = self.sim.rng, self.config(self.sim.running().proc.name)
         command = rng.choice(["stop"] * 3 + ["pause"] * 2 + ["cancel", "delete"])
-        hw = self._persist(partial(headwater.Client, config))
-        self._persist(partial(hw.start, name, kind=kind))
+        hw = persist(self, partial(headwater.Client, config))
+        persist(self, partial(hw.start, name, kind=kind))
         self.sim.sleep(rng.uniform(0.1, 0.9) * self.scenario.length_s)
         self.say("operator", f"asks for the {command} of {name}")
-        self._persist(partial(self._command, hw, command, name))
+        persist(self, partial(self._command, hw, command, name))
         self.acknowledged[name] = command
         self.say("operator", f"the {command} of {name} is acknowledged")
         hw.close()
-
-    def _persist(self, call):
-        while True:
-            try:
-                return call()
-            except RetryableError as error:
-                self.say("operator", f"tries again: {str(error)[:120]}")
-                self.sim.sleep(0.5)
 
     def _command(self, hw, command, name):
         if command == "cancel":
@@ -177,10 +169,19 @@ class ControllingWorld(ProgramWorld):
         elif command == "stop" and (self.sim.rnd() < 0.25 or _status(hw, name) == "stopped"):
             hw.stop(name, timeout=10)
         else:
-            _ask_node(hw, CommandKind[command.upper()], name)
+            ask_node(hw, CommandKind[command.upper()], name)
 
 
-def _ask_node(hw, kind, name):
+def persist(world, call):
+    while True:
+        try:
+            return call()
+        except RetryableError as error:
+            world.say("operator", f"tries again: {str(error)[:120]}")
+            world.sim.sleep(0.5)
+
+
+def ask_node(hw, kind, name, arguments=None):
     try:
         node_id = hw.locate(name).node_id
     except AgentNotFound as error:
@@ -188,7 +189,7 @@ def _ask_node(hw, kind, name):
     if not node_id:
         raise RetryableError(f"no node has {name}")
     with closing(CommandClient(hw.config, "operator")) as control:
-        sent = control.command(node_id, kind, [(name, "")], expires_in_s=8)
+        sent = control.command(node_id, kind, [(name, "")], arguments, expires_in_s=8)
         if name not in (replies := control.ask([sent], 8)).ok:
             raise RetryableError(f"node {node_id}: {replies.errors.get(name)}")
 

@@ -41,6 +41,10 @@ class Faults:
         """What to call once, at a crash point."""
         self.overtaken: kernel.Process | None = None
         """A process that is suspended within an act, until the rival has had its turn."""
+        self.deaths: list[tuple[kernel.Process, float]] = []
+        """The processes that faults have ended, and when."""
+        self.splits: list[tuple[float, float]] = []
+        """When each split of the nodes began, and when it was to end."""
         self._stopped = False
         self._doomed: dict[kernel.Process, int] = {}
         """Crash points that a process survives before it dies at one."""
@@ -214,6 +218,7 @@ class Faults:
 
     def _replace(self, proc: kernel.Process) -> None:
         """Something like a supervisor starts it again, under its old name or another one."""
+        self.deaths.append((proc, self.sim.now))
         self.sim.after(self.sim.rnd() * 2, self.world.restart, proc.name)
 
     def _lose_tiers(self, _: kernel.Process) -> None:
@@ -248,6 +253,7 @@ class Faults:
             for proc in apart:
                 proc.side = 1
             self.sim.split_until = until
+            self.splits.append((self.sim.now, until))
             seconds = until - self.sim.now
             how_long = f"for {seconds:.0f} s" if until < kernel.FOREVER_S else "for good"
             names = ", ".join(proc.name for proc in apart)

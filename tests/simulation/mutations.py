@@ -7,6 +7,7 @@ from tests.simulation.clock_mutations import OF_CLOCKS
 from tests.simulation.control_mutations import OF_CONTROLS
 from tests.simulation.disaster_mutations import OF_DISASTERS
 from tests.simulation.kafka_mutations import OF_KAFKA
+from tests.simulation.loop_mutations import OF_LOOPS
 from tests.simulation.mutation import Mutation
 from tests.simulation.silence_mutations import OF_SILENCE
 
@@ -665,7 +666,7 @@ MUTATIONS = {
     mutation.name: mutation
     for group in (
         *(OF_KAFKA, _ALL, _OF_LIVES, _OF_SCALE),
-        *(OF_BACKLOGS, OF_SILENCE, OF_DISASTERS, OF_CLOCKS, OF_CONTROLS),
+        *(OF_BACKLOGS, OF_SILENCE, OF_DISASTERS, OF_CLOCKS, OF_CONTROLS, OF_LOOPS),
     )
     for mutation in group
 }

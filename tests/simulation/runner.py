@@ -87,6 +87,7 @@ def _simulate(scenario: Scenario) -> dict[str, Any]:
     from tests.simulation.expiring import ExpiringWorld
     from tests.simulation.functions import FunctionWorld
     from tests.simulation.lives import LivesWorld
+    from tests.simulation.looping import LoopWorld
     from tests.simulation.programs import ProgramWorld
     from tests.simulation.reopening import ReopeningWorld
     from tests.simulation.silence import SilenceWorld
@@ -98,6 +99,7 @@ def _simulate(scenario: Scenario) -> dict[str, Any]:
         "backlog": BacklogWorld,
         "silence": SilenceWorld,
         "controls": ControllingWorld,
+        "loops": LoopWorld,
         "functions": FunctionWorld,
         "programs": ProgramWorld,
         "steady": SteadyWorld,

@@ -37,6 +37,8 @@ FAULTS: Mapping[str, float] = {
     "sequences": 0.1,  # the same for any producer
 }
 """Each fault, and the share of seeds that have it."""
+DELAYS = ("stalls", "slow", "lost")
+"""The faults that can strike any thread or request, at any time."""
 
 ACTIVITIES: Mapping[str, float] = {
     "async": 0.5,  # clients that use asyncio
@@ -187,7 +189,7 @@ class Scenario:
     @property
     def delays(self) -> bool:
         """Whether threads or requests take so long that a healthy process can lose its lease."""
-        return not self.active.isdisjoint({"stalls", "slow", "lost"})
+        return not self.active.isdisjoint(DELAYS)
 
 
 def draw_disaster(seed: int, share: float = DISASTERS_SHARE) -> set[str]:
@@ -255,6 +257,23 @@ def draw_programs(
         draw(seed, {*(drawn if only is None else only), "programs", "nodes", form}, without, focus),
         length_s=rng.choice([5.0, 9.0, 15.0]),
         fault_gap_s=rng.choice([0.5, 1.0, 2.5]),
+    )
+
+
+def draw_loops(
+    seed: int,
+    only: Collection[str] | None = None,
+    without: Collection[str] = (),
+    focus: str | None = None,
+) -> Scenario:
+    """The run of loops of a seed. Delays can explain any repeated call, so half of the seeds have
+    only faults that can be counted, and a fifth have none.
+    """
+    rng = random.Random(f"loops {seed}")
+    (left_out,) = rng.choices([(), DELAYS, tuple(FAULTS)], [3, 5, 2])
+    without = (*without, *DISASTERS, *(left_out if only is None else ()))
+    return replace(
+        draw_programs(seed, only, without, focus, form="loops"), length_s=rng.choice([6.0, 9.0])
     )
 
 

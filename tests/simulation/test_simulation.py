@@ -15,7 +15,7 @@ from tests.simulation.mutations import MUTATIONS, Mutation
 from tests.support.processes import run_while_it_prints
 
 ROOT = Path(__file__).parents[2]
-SEEDS = 100 if os.environ.get("HEADWATER_TEST_ALL") else 3
+ALL_SEEDS = 100 if os.environ.get("HEADWATER_TEST_ALL") else None
 QUICK = frozenset({"end-taken-for-start"})
 """Mutations that each run of the tests puts back; the others take longer."""
 
@@ -29,18 +29,20 @@ def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(
-    "mode",
+    ("mode", "quick_seeds"),
     [
-        pytest.param((), id="mixed"),
-        pytest.param(("--backlog",), id="backlog", marks=pytest.mark.simulated_fleet),
-        pytest.param(("--silence",), id="silence", marks=pytest.mark.simulated_fleet),
-        pytest.param(("--controls",), id="controls", marks=pytest.mark.long),
+        pytest.param((), 3, id="mixed"),
+        pytest.param(("--backlog",), 3, id="backlog", marks=pytest.mark.simulated_fleet),
+        pytest.param(("--silence",), 3, id="silence", marks=pytest.mark.simulated_fleet),
+        pytest.param(("--loops",), 2, id="loops", marks=pytest.mark.simulated_fleet),
+        pytest.param(("--controls",), 3, id="controls", marks=pytest.mark.long),
     ],
 )
-def test_all_promises_hold_whatever_fails(mode: tuple[str, ...]) -> None:
-    run = simulate("1", "--count", str(SEEDS), "--keep-going", *mode)
+def test_all_promises_hold_whatever_fails(mode: tuple[str, ...], quick_seeds: int) -> None:
+    seeds = ALL_SEEDS or quick_seeds
+    run = simulate("1", "--count", str(seeds), "--keep-going", *mode)
     assert run.returncode == 0, run.stdout + run.stderr
-    assert run.stderr.splitlines()[-1].startswith(f"{SEEDS} seeds")
+    assert run.stderr.splitlines()[-1].startswith(f"{seeds} seeds")
 
 
 @pytest.mark.parametrize(
