@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
-from functools import cached_property, wraps
+from functools import cached_property, partial, wraps
 from typing import Any, NoReturn
 
 from msgspec import structs
@@ -119,6 +119,26 @@ class MemoryClient(Client):
     derive, reconstruct = _refused("derive"), _refused("reconstruct")
     predict, predict_fleet = _refused("predict"), _refused("predict_fleet")
     routes, snapshots = _refused("routes"), _refused("snapshots")
+
+    def stop(self, agent_id: IdLike, **options: Any) -> None:
+        """As ``Client.stop``. A loop that stops itself first runs to its next stop point."""
+
+        def stop(client: Client) -> None:
+            Client.stop(client, agent_id, **options)
+
+        if not self._fleet.ask_loop_to_end(check_agent_id(agent_id), stop):
+            stop(self)
+            self._fleet.end_waits()
+
+    def _cancel(self, names: list[str], *arguments: Any) -> list[str]:
+        """A loop that cancels itself first runs to its next stop point."""
+
+        def cancel(some: list[str], client: Client) -> list[str]:
+            return Client._cancel(client, some, *arguments)
+
+        own = [name for name in names if self._fleet.ask_loop_to_end(name, partial(cancel, [name]))]
+        cancelled = {*own, *cancel([name for name in names if name not in own], self)}
+        return [name for name in dict.fromkeys(names) if name in cancelled]
 
     def agents(self, **filters: Any) -> AgentIds:
         """As ``Client.agents``. Where that promises no order, the oldest agent comes first."""

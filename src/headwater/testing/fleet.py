@@ -9,7 +9,7 @@ import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from itertools import count
@@ -24,7 +24,7 @@ from headwater.concurrency.threads import (
     retire_threads,
     wait_until,
 )
-from headwater.errors import ConfigError, HeadwaterError
+from headwater.errors import ConfigError, HeadwaterError, SessionClosed
 from headwater.fleet.command_redirects import call_to_node
 from headwater.fleet.commands import new_command
 from headwater.fleet.nodes import NodeProcess
@@ -40,6 +40,7 @@ from headwater.producer.limits.limit import timeout_besides_waits
 from headwater.state.runtime.lifecycle import as_reason, outcome_of
 from headwater.testing.cluster import MemoryCluster
 from headwater.testing.faults import CRASH, FaultPlan, is_injected
+from headwater.testing.loops import TaskLoopStep, ThreadLoopStep
 from headwater.testing.memory import Crash, MemoryProcess
 from headwater.testing.node import MemoryNode
 from headwater.testing.recovery import MemoryRecovery
@@ -78,6 +79,7 @@ class MemoryFleet:
         self._sleep_after_s = sleep_after_s
         self._services = MemoryServices(self)
         self._unrouted: dict[str, None] = {}
+        self._postponed: deque[Callable[[], object]] = deque()
         self._lock = SafeLock()
         self._thread, self._older_threads = threading.current_thread(), set(threading.enumerate())
         self._loop = asyncio.new_event_loop()
@@ -93,6 +95,7 @@ class MemoryFleet:
         """Cancel the tasks that steps have left, and close their event loop."""
         with self.turn():
             if self._close.alive:
+                self._abandon_loops()
                 self.complete(_cancel_tasks())
                 self.node.client.close()
                 self._close()
@@ -114,6 +117,7 @@ class MemoryFleet:
                 self.settle()
             node_id, agents = self.node.process.node_id, [(agent_id, "")]
             self.execute(new_command("", 0, node_id, kind, agents, reason=as_reason(reason)))
+            self.end_waits()
 
     def check_kind(self, agent_id: str, kind: str) -> None:
         """See `Surroundings`."""
@@ -139,7 +143,7 @@ class MemoryFleet:
         """See `Surroundings`. During a step, the caller that has the turn takes the next ones."""
         if _turn_of.get() is self or (self.in_step and not duration_ms):
             return
-        end_ms, steps = self.cluster.now_ms + duration_ms, count(1)
+        end_ms, steps = self.cluster.now_ms + duration_ms, self._countdown()
         with self.turn():
             while (due_ms := self._take_steps(steps)) <= end_ms:
                 self.cluster.now_ms = int(due_ms)
@@ -153,7 +157,7 @@ class MemoryFleet:
             if timeout_s <= 0:
                 return False
             raise AssertionError(f"{what()}; a Harness takes no step while another one waits")
-        cluster, steps = self.cluster, count(1)
+        cluster, steps = self.cluster, self._countdown()
         end_ms, patience_s = cluster.now_ms + round(timeout_s * 1000, 0), _PATIENCE_S
         while True:
             check_cancelled()
@@ -211,9 +215,14 @@ class MemoryFleet:
                 return min([self._services.due_ms, *due_ms.values()])
             for slot in sorted(due, key=self._rank):
                 if node is self.node and (run := node.begin(slot)) is not None:
-                    detached(partial(self._step, slot, run, next(steps)))
+                    detached(partial(self._step, slot, run, steps))
+                    self._run_postponed()
                     _drain(self.node.tasks)
         return cluster.now_ms
+
+    def _countdown(self) -> Iterator[int]:
+        """For each step of one call of the test, how many more it may take."""
+        return count(self._max_steps - 1, -1)
 
     def _rank(self, slot: AgentSlot) -> tuple[bool, int]:
         """The oldest first; but a finished agent is released before a step can ask for it."""
@@ -223,6 +232,8 @@ class MemoryFleet:
     def settle(self) -> None:
         """With the turn: do all that is due, except for steps."""
         while True:
+            self._run_postponed()
+            self.end_waits()
             _drain(self.releases)
             _drain(self.node.tasks)
             for name in self.cluster.changed():
@@ -237,29 +248,55 @@ class MemoryFleet:
             if not (self.cluster.lives.changed or self.node.tasks):
                 return
 
-    def _step(self, slot: AgentSlot, run: AgentRun, number: int) -> None:
-        node, results, deadlines = self.node, [], list[asyncio.Timeout]()
-        if number > self._max_steps:
-            slot.end_step(run, 0.0)
+    def _step(self, slot: AgentSlot, run: AgentRun, steps_left: Iterator[int]) -> None:
+        """Take a step, or continue that of a loop until it waits again."""
+        node = self.node
+        if next(steps_left) < 0:
+            if run not in node.loops:
+                slot.end_step(run, 0.0)
             node.schedule(slot)
-            raise AssertionError(
-                f"agent {slot.agent_id!r} is still busy after {self._max_steps} steps: return a "
-                "Wait, a pause or Done from its step, or raise max_steps"
-            )
+            raise self._still_busy(slot)
+        if not slot.kind.is_loop:
+            self._attempt(slot, run, None)
+            return
+        loop = node.loop_step(slot, run)
+        loop.steps_left = steps_left
+        try:
+            self._attempt(slot, run, loop)
+        finally:
+            if not loop.is_waiting:
+                node.loops.pop(run, None)
+        if loop.is_exhausted:
+            raise self._still_busy(slot)
+
+    def _still_busy(self, slot: AgentSlot) -> AssertionError:
+        remedy = "return a Wait, a pause or Done from its step"
+        if slot.kind.is_loop:
+            remedy = "each change and wait of a loop counts; let it return or wait for a message"
+        return AssertionError(
+            f"agent {slot.agent_id!r} is still busy after {self._max_steps} steps: {remedy}, or "
+            "raise max_steps"
+        )
+
+    def _attempt(
+        self, slot: AgentSlot, run: AgentRun, loop: ThreadLoopStep | TaskLoopStep | None
+    ) -> None:
+        node, results, deadlines = self.node, [], list[asyncio.Timeout]()
+        step = run.step if loop is None else loop.proceed
 
         async def step_async() -> Any:
             self.cluster.permits.spawning = PermitWaits()
             ends_s = self._loop.time() + slot.kind.deadline_s
             async with timeout_besides_waits(ends_s, run.session) as deadline:
                 deadlines.append(deadline)
-                return await run.step()
+                return await step()
 
         def attempt() -> None:
-            with ObservedStep(run.session, slot.kind.name):
-                results.append(self.complete(step_async()) if slot.kind.is_async else run.step())
+            with ObservedStep(run.session, slot.kind.name) if loop is None else nullcontext():
+                results.append(self.complete(step_async()) if slot.kind.is_async else step())
 
         try:
-            if not self.survives(attempt):
+            if not self.survives(attempt) or (loop is not None and loop.is_waiting):
                 return
         except BaseException as error:
             if isinstance(error, Exception) and slot.run is not run:
@@ -285,6 +322,65 @@ class MemoryFleet:
             return self._loop.run_until_complete(work)
         with ThreadPoolExecutor(1, "headwater-steps") as thread:  # the test is a coroutine itself
             return thread.submit(copy_context().run, self._loop.run_until_complete, work).result()
+
+    # Loops.
+
+    def ask_loop_to_end(self, agent_id: str, act: Callable[[Any], object]) -> bool:
+        """See `EnclosingFleet`."""
+        node = self.node
+        slot = node.slots.get(agent_id)
+        if slot is None or slot.run is None or (loop := node.loops.get(slot.run)) is None:
+            return False
+
+        def unhold() -> None:
+            slot.unhold()
+            node.schedule(slot)
+
+        slot.hold(0.0)
+        if _turn_of.get() is self and not loop.is_waiting:
+            # After a crash, the next node's client acts.
+            self._postponed += [unhold, lambda: act(self.node.client)]
+            return True
+        try:
+            self.end_waits()
+        finally:
+            unhold()
+        return False
+
+    def _run_postponed(self) -> None:
+        if not self.in_step:
+            _drain(self._postponed)
+
+    def end_waits(self) -> None:
+        """See `EnclosingFleet`. During a step, the caller that has the turn does so afterwards."""
+        if self.in_step or not self.node.loops:
+            return
+        with self.turn():
+            node = self.node
+            for run, loop in list(node.loops.items()):
+                if node is not self.node or not loop.is_waiting:
+                    continue
+                if loop.is_abandoned:
+                    self._unwind(loop)
+                elif loop.slot.awaits_step_end(run.session):
+                    detached(partial(self._step, loop.slot, run, self._countdown()))
+
+    def _abandon_loops(self) -> None:
+        for loop in list(self.node.loops.values()):
+            if loop.is_waiting:
+                self._unwind(loop)
+
+    def _unwind(self, loop: ThreadLoopStep | TaskLoopStep) -> None:
+        """Abandon a waiting loop, and let its ``finally`` blocks run."""
+        error = SessionClosed(f"agent {loop.slot.agent_id!r}: its step was abandoned")
+        self.node.abandon(loop.slot, error, loop.run)
+        loop.run.invalidate(error)
+        del self.node.loops[loop.run]
+        with suppress(Exception, Crash, asyncio.CancelledError):  # ignored, as on a node
+            if isinstance(loop, TaskLoopStep):
+                self.complete(loop.proceed())
+            else:
+                detached(loop.proceed)
 
     # Crashes.
 
@@ -314,6 +410,7 @@ class MemoryFleet:
         """Kill the node's process, and start the next one."""
         with self.turn():
             self.node.process.is_dead = True
+            self._abandon_loops()
             self.complete(_cancel_tasks())
             self.complete(_await_threads())
             self.node.die()

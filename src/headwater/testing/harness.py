@@ -80,14 +80,22 @@ class Harness:
     - Without ``retry``, a failed step costs no attempt, and the next call repeats it at once.
     - ``tx.consume``, ``snapshots``, ``routes``, ``predict``, ``predict_fleet``, ``derive`` and
       ``reconstruct`` raise ``ConfigError``.
+    - ``hw.restore``, ``hw.delete`` and ``hw.schedule`` take no step; follow them with
+      ``advance(0)``.
     - Before a wait of ``hw`` gives up, other threads and tasks get two seconds of real time to act.
     - A crash is a ``BaseException``, so ``finally`` blocks run, but in a function they make no
       call. The agents are then ``pending`` until steps run again.
     - No agent becomes ``down``, ``read only`` or ``quarantined``. Every version is kept, and there
       are no automatic checkpoints.
     - A step that cancels its own agent is not interrupted, but its further changes are refused.
-    - ``wait_for_message``, ``effects_wait`` and ``deadline`` use the real clock, and only async
-      steps have a deadline. Effects age by the real clock plus the time that you advance.
+    - ``effects_wait`` and ``deadline`` use the real clock, and only async steps have a deadline.
+      Effects age by the real clock plus the time that you advance.
+    - ``wait_for_message`` uses the harness's clock in a loop's own thread or task, and other agents
+      then take their steps. Anywhere else it uses the real clock, and blocks the test.
+    - Each change and wait of a loop counts towards ``max_steps``. A plain loop runs on a thread of
+      its own, which a waiting one keeps until :meth:`close`.
+    - If a loop or its mock stops or cancels that loop, the call returns at once, and takes effect
+      at the loop's next stop point. A loop that returns before that keeps its result.
     - Agents expire if you pass ``finished_keep`` or ``idle_keep``. Steps produce spans if you have
       set a tracer provider.
     - :meth:`call` leaves a stopped or paused agent so. :meth:`sent` needs no topic to be created.
@@ -142,7 +150,7 @@ class Harness:
         self.close()
 
     def close(self) -> None:
-        """Cancel the tasks that steps have left, and close their event loop."""
+        """End waiting loops, cancel the tasks that steps have left, and close their event loop."""
         self._fleet.close()
         self.hw.close()
 

@@ -58,6 +58,14 @@ class EnclosingFleet(Protocol):
     def at_call(self, agent_id: str, key: str, *, is_made: bool) -> None:
         """Raise the error that is planned before or after the call of an effect."""
 
+    def ask_loop_to_end(self, agent_id: str, act: Callable[[Any], object]) -> bool:
+        """Before ``act``: let an agent's loop end by itself, if it waits. Returns True if the
+        caller is that loop; ``act`` is then called with a client once the loop has ended.
+        """
+
+    def end_waits(self) -> None:
+        """End the waits of loops that were abandoned, or are asked to end."""
+
     def advance(self, duration_ms: int) -> None:
         """Let time pass, and take the steps that are due."""
 

@@ -156,10 +156,30 @@ class LoopCall:
                 self._stop_if_asked()
                 yield pause_s
 
+    def wait_for_message(self, has_message: Callable[[], bool], timeout_s: float) -> bool:
+        """See `LoopHooks`."""
+        with self._waiting(has_message, timeout_s) as is_over:
+            return self._control.inbox.wait(is_over, timeout_s)
+
+    async def wait_for_message_async(
+        self, has_message: Callable[[], bool], timeout_s: float
+    ) -> bool:
+        """See `LoopHooks`."""
+        with self._waiting(has_message, timeout_s) as is_over:
+            return await self._control.inbox.wait_async(is_over, timeout_s)
+
+    def _idles(self, timeout_s: float) -> bool:
+        """Whether the caller's wait makes the loop idle. That of another task does not, since the
+        body itself may hang. Nor does a poll, which may precede the change that stores a result.
+        """
+        return timeout_s > 0 and current_caller() is self._main
+
     @contextmanager
-    def waiting(self, has_message: Callable[[], bool]) -> Iterator[Callable[[], bool]]:
-        """See `LoopHooks`. The wait of another task does not count: the body itself may hang."""
-        if current_caller() is not self._main:
+    def _waiting(
+        self, has_message: Callable[[], bool], timeout_s: float
+    ) -> Iterator[Callable[[], bool]]:
+        """Surrounds a wait for a message. It gives the wait's condition, which may raise."""
+        if not self._idles(timeout_s):
             yield has_message
             return
 

@@ -14,7 +14,7 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
@@ -373,23 +373,16 @@ class AbstractSession(WorkingCopy, ABC):
         """Wait until the agent has an unread message of these topics (none: of any), and take
         nothing. False after ``timeout``, once the brokers have confirmed that there is none.
         """
-        with self._message_wait(topics, timeout) as (has_message, timeout_s):
-            return self._inbox.wait(has_message, timeout_s)
+        wait = self._inbox.wait if (loop := self._loop) is None else loop.wait_for_message
+        return wait(*self._message_wait(topics, timeout))
 
-    @contextmanager
     def _message_wait(
         self, topics: Collection[str], timeout: DurationLike | None
-    ) -> Iterator[tuple[Callable[[], bool], float]]:
-        """Surrounds :meth:`wait_for_message`, and gives its condition and timeout in seconds."""
+    ) -> tuple[Callable[[], bool], float]:
+        """The condition and the timeout in seconds of :meth:`wait_for_message`."""
         check_loop(self)
         timeout_s = math.inf if timeout is None else as_duration(timeout, "timeout").total_seconds()
-        has_message = partial(self._has_message, as_topics(topics))
-        # A loop may poll between a call and the change that stores its result.
-        if (loop := self._loop) is None or timeout_s <= 0:
-            yield has_message, timeout_s
-        else:
-            with loop.waiting(has_message) as is_over:
-                yield is_over, timeout_s
+        return partial(self._has_message, as_topics(topics)), timeout_s
 
     def _has_message(self, topics: Collection[str]) -> bool:
         self._check_blocked()

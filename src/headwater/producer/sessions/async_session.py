@@ -145,8 +145,9 @@ class AsyncSession:
 
     async def wait_for_message(self, *topics: str, timeout: DurationLike | None = None) -> bool:
         """Wait for an unread message; see :meth:`Session.wait_for_message`."""
-        with self._session._message_wait(topics, timeout) as (has_message, timeout_s):
-            return await self._session._inbox.wait_async(has_message, timeout_s)
+        session, loop = self._session, self._session._loop
+        wait = session._inbox.wait_async if loop is None else loop.wait_for_message_async
+        return await wait(*session._message_wait(topics, timeout))
 
     def check_ownership(self) -> None:
         """Raise unless this session certainly owns the agent at this moment."""

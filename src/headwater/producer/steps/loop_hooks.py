@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Protocol
 
@@ -31,10 +30,13 @@ class LoopHooks(Protocol):
     async def after_change_async(self, level: Level, *, is_empty: bool) -> None:
         """:meth:`after_change` without blocking the event loop."""
 
-    def waiting(
-        self, has_message: Callable[[], bool]
-    ) -> AbstractContextManager[Callable[[], bool]]:
-        """Surrounds a wait for a message. It gives the wait's condition, which may raise."""
+    def wait_for_message(self, has_message: Callable[[], bool], timeout_s: float) -> bool:
+        """As :meth:`SessionInbox.wait`. May raise as :meth:`check`."""
+
+    async def wait_for_message_async(
+        self, has_message: Callable[[], bool], timeout_s: float
+    ) -> bool:
+        """:meth:`wait_for_message` without blocking the event loop."""
 
 
 current_loop: ContextVar[LoopHooks | None] = ContextVar("headwater_loop", default=None)
