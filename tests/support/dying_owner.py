@@ -37,6 +37,25 @@ class Plain(HostedAgent):
     step = Research.step
 
 
+def fetch_page(page):
+    """Returns the page, and whether the program itself has fetched it."""
+    return [page, __name__ == "__main__"]
+
+
+@headwater.loop
+def research(agent, task):
+    while (page := agent.state.step) < task["pages"]:
+        with agent.effect("fetch") as effect:
+            note = effect.run(fetch_page, page)
+        if page == PAGES_BEFORE_END and __name__ == "__main__":
+            agent.flush()  # or the effect may be unknown, which stops the agent
+            die()
+        with agent.change() as state:
+            state.messages.append(note)
+            state.step += 1
+    return list(agent.state.messages)
+
+
 def begin(agent):
     with agent.change() as state:
         state.task = {"pages": PAGES}
@@ -65,6 +84,11 @@ def main(name):
             for each in opened:
                 begin(each.session)
             die()
+        if name == "loop":
+            with hw.agent(name, kind=research) as agent:
+                with agent.change() as state:
+                    state.task = {"pages": PAGES}
+                research.body(agent, agent.state.task)
         with hw.agent(name, kind=Research if name == "class" else "Plain") as agent:
             if name not in ("unchanged", "other-kind"):
                 begin(agent)

@@ -12,7 +12,7 @@ from headwater import AgentNotFound, AgentOwned, AsyncClient, HostedAgent, Resul
 from headwater.cli import cli
 from headwater.process.supervise import child_environment
 from tests.support.clusters import fresh_config
-from tests.support.dying_owner import PAGES, Plain, Research, begin
+from tests.support.dying_owner import PAGES, PAGES_BEFORE_END, Plain, Research, begin, research
 from tests.support.processes import PATIENCE_S, eventually, programs
 
 pytestmark = pytest.mark.kafka
@@ -78,17 +78,22 @@ def test_a_node_continues_the_agents_of_killed_programs(headwater_kafka, tmp_pat
             hw.result("before-services", timeout=0)
 
         started.start("services", "headwater", ["services", "compactor", "detector", "strategies"])
-        with headwater.host(Plain, Research, Waiter, config=config):
+        with headwater.host(Plain, Research, research, Waiter, config=config):
             # The upgrade would double the pages, if the program had not stored its class's version.
             for name in ("before-services", "class"):
                 assert hw.result(name, timeout=PATIENCE_S) == RESULT
-            suspended, terminated, *killed = start("suspended", "terminated", "async", "many")
+            suspended, terminated, *killed = start(
+                "suspended", "terminated", "async", "many", "loop"
+            )
             suspended.await_paused()
             terminated.await_status(-signal.SIGTERM)
             for each in killed:
                 each.await_crash()
             for name in ("suspended", "terminated", "async", "many", "many-more"):
                 assert hw.result(name, timeout=PATIENCE_S) == RESULT
+            # The node does not repeat the effect that the program made just before its death.
+            notes = [[page, page <= PAGES_BEFORE_END] for page in RESULT]
+            assert hw.result("loop", timeout=PATIENCE_S) == notes
             suspended.resume()
             suspended.await_logged("Fenced")
 
