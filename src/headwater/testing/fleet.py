@@ -261,10 +261,13 @@ class MemoryFleet:
             return
         loop = node.loop_step(slot, run)
         loop.steps_left = steps_left
+        self.cluster.permits.waiting_loops.discard(run.session)
         try:
             self._attempt(slot, run, loop)
         finally:
-            if not loop.is_waiting:
+            if loop.is_waiting:
+                self.cluster.permits.waiting_loops.add(run.session)
+            else:
                 node.loops.pop(run, None)
         if loop.is_exhausted:
             raise self._still_busy(slot)
@@ -376,6 +379,7 @@ class MemoryFleet:
         self.node.abandon(loop.slot, error, loop.run)
         loop.run.invalidate(error)
         del self.node.loops[loop.run]
+        self.cluster.permits.waiting_loops.discard(loop.run.session)
         with suppress(Exception, Crash, asyncio.CancelledError):  # ignored, as on a node
             if isinstance(loop, TaskLoopStep):
                 self.complete(loop.proceed())

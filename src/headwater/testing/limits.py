@@ -11,7 +11,14 @@ from typing import Any, Protocol
 from headwater.concurrency.locks import SafeLock
 from headwater.log.messages.limits import PermitHolder, PermitQueue, QueueAddress, QueueEntry
 from headwater.node.limits.permit_waits import PermitWaits
-from headwater.producer.limits.tickets import PermitStore, Ticket, is_granted, is_settled, reconcile
+from headwater.producer.limits.tickets import (
+    PermitStore,
+    Ticket,
+    TicketOwner,
+    is_granted,
+    is_settled,
+    reconcile,
+)
 
 _HOLDER = PermitHolder(bytes(16), 1, "harness", 0)
 
@@ -33,6 +40,8 @@ class MemoryPermits(PermitStore):
         self._asked = 0
         self.spawning = PermitWaits()
         """The real time in which the present step has started children."""
+        self.waiting_loops: set[TicketOwner] = set()
+        """The sessions of loops that wait for a message. They release no permit during a step."""
         self.waiting = self._timing
         self.waited_s = lambda _: self.spawning.waited_s(time.monotonic())
 
@@ -60,6 +69,24 @@ class MemoryPermits(PermitStore):
             ticket.entry_id, ticket.arrival = str(self._asked), (0, self._asked)
             self._tickets.append(ticket)
             self._serve(ticket.address)
+            if ticket.is_waiting and ticket.owner is not None:
+                self._refuse_deadlock(ticket, ticket.owner)
+
+    def _refuse_deadlock(self, ticket: Ticket, waiter: TicketOwner) -> None:
+        holders = [
+            each.owner.agent_id
+            for each in self._tickets
+            if each.owner is not None
+            and each.owner in self.waiting_loops
+            and each.address == ticket.address
+            and each.is_granted
+            and not each.is_ended
+        ]
+        if 0 < ticket.allowance.concurrency <= len(holders):
+            raise AssertionError(
+                f"agent {waiter.agent_id!r} would wait for ever on a Harness: {holders} hold all "
+                "permits of its limit in wait_for_message; wait outside of the limit's block"
+            )
 
     def follow(
         self, address: QueueAddress, notify: Callable[[], object]

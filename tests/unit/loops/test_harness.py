@@ -286,3 +286,18 @@ def test_a_wait_can_be_cancelled_during_the_step_of_another_agent():
         harness.start("a", kind=impatient, task=0, run=False)
         harness.start("b", kind=impatient, task=0.01)
         assert harness.agents(status="done") == ["a", "b"]
+
+
+def test_a_wait_within_an_effect_ends_only_when_the_loop_is_abandoned():
+    @headwater.loop
+    def asking(agent):
+        with agent.effect("ask", idempotent=True) as effect:
+            effect.run(agent.wait_for_message)
+
+    with Harness(asking) as harness:
+        harness.start("a", kind=asking)
+        harness.pause("a")
+        assert any(each.name == "headwater-loop" for each in threading.enumerate())
+        harness.cancel("a")
+        assert harness.status("a") == "cancelled"
+        assert all(each.name != "headwater-loop" for each in threading.enumerate())

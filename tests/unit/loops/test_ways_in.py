@@ -121,6 +121,20 @@ def test_a_limit_paces_a_loop(kind):
         assert (harness.status("a"), (harness.now() - began) // timedelta(minutes=1)) == ("done", 2)
 
 
+def test_a_permit_that_a_waiting_loop_holds_fails_the_test():
+    @headwater.loop(max_running=2)
+    def holding(agent):
+        with Limit("model", concurrency=1):
+            agent.wait_for_message()
+
+    with Harness(holding) as harness:
+        harness.start("a", kind=holding)
+        with pytest.raises(AssertionError, match=r"'b' would wait for ever .* \['a'\] hold"):
+            harness.start("b", kind=holding)
+        harness.send("a", None)
+        assert (harness.status("a"), harness.status("b")) == ("done", "waiting")
+
+
 @both
 def test_a_deploy_migrates_the_state_of_a_waiting_loop(is_async):
     migrations = Migrations()
