@@ -108,9 +108,13 @@ def loop(body: Any = None, /, **options: Any) -> Any:
     - The loop is ended by a ``BaseException``. Its ``finally`` blocks run, but as after a crash,
       they can make no change and no effect.
     - A stop, cancellation or drain abandons a loop that has not ended within its node's grace time.
-      A command waits at least 5 s for that, and at most 20 s. A pause lets a silent call finish.
-    - Only the body's own thread or task is ended after a change, and only its ``wait_for_message``
-      suspends the deadline. A wait with ``timeout=0`` is never interrupted.
+      A command waits at least 5 s for that, and at most 20 s. A pause lets the call finish.
+    - Effects that come before the next change are still made, also after a cancellation.
+    - Another thread or task of the loop is held after its own change, and the loop is abandoned
+      after the grace time. Make parallel calls effects, or their results are lost when the body
+      ends. A thread pool then still runs its queued calls, unless they are effects.
+    - Only the body's own ``wait_for_message`` suspends the deadline. It is not interrupted within an
+      effect, or with ``timeout=0``.
     - A node runs up to 1,000 plain loops at once, each on a thread, whatever ``--threads`` is.
       Further ones stay ``pending``. A loop that has returned a ``Wait`` does not count, but one in
       ``wait_for_message`` does. That also holds for ``max_running``.

@@ -4,6 +4,7 @@ import asyncio
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from uuid import uuid4
@@ -12,6 +13,7 @@ import pytest
 
 import headwater
 from headwater import AgentCancelled, Wait
+from headwater.errors import SessionClosed
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import AgentMode, CommandKind
 from headwater.node.hosted import kinds_of
@@ -65,6 +67,10 @@ def model():
 
 def until(condition, what):
     eventually(condition, PATIENCE, what, step_s=0.02)
+
+
+def await_end(running, name):
+    until(lambda: not running.host.slots[name].stepping, "the loop has ended")
 
 
 @contextmanager
@@ -224,7 +230,7 @@ def test_an_interrupted_loop_changes_nothing_more_whatever_it_catches(hw, model,
         model.await_calls(1)
         command(running, CommandKind.PAUSE, name)
         model.replies.release(2)
-        until(lambda: not running.host.slots[name].stepping, "the loop has ended")
+        await_end(running, name)
         assert hw.status(name) == "paused"
         command(running, CommandKind.RESUME, name)
         assert hw.result(name, timeout=PATIENCE) == "done"
@@ -255,7 +261,7 @@ def test_an_effect_is_not_interrupted_and_keeps_its_result(hw, model, name, key)
         model.await_calls(1)
         command(running, CommandKind.PAUSE, name)
         model.replies.release()
-        until(lambda: not running.host.slots[name].stepping, "the loop has ended")
+        await_end(running, name)
         state = hw.get(name).state
         assert (state.data, state.step) == ({"inside": True, "note": "note 0"}, 0)
         command(running, CommandKind.RESUME, name)
@@ -289,7 +295,7 @@ def test_a_pause_ends_a_loop_however_it_changes_its_state(hw, name, way):
         hw.start(name, kind=endless)
         until(lambda: running.host.kinds[name].statistics.steps > 2, "steps are counted")
         command(running, CommandKind.PAUSE, name)
-        until(lambda: not running.host.slots[name].stepping, "the loop has ended")
+        await_end(running, name)
         assert running.host.slots[name].restarts == 0
         hw.cancel(name)
 
@@ -402,3 +408,307 @@ def test_plain_loops_beyond_the_limit_stay_pending(hw, model, name, monkeypatch)
         model.replies.release(9)
         assert [hw.result(each, timeout=PATIENCE) for each in names] == [f"note {n}" for n in names]
     assert sorted(model.calls) == names
+
+
+@pytest.mark.parametrize("way", ["change_in_block", "weak", "effects_only"])
+def test_a_pause_ends_a_loop_without_the_usual_stop_point(hw, name, way):
+    calls = []
+
+    def pay(number):
+        calls.append(number)
+        time.sleep(0.1)
+
+    @headwater.loop(kind=name)
+    def paying(agent):
+        for number in range(agent.state.step, 500):
+            if way == "weak":
+                pay(number)
+                with agent.change(level="weak") as state:
+                    state.step += 1
+                agent.flush()
+                continue
+            with agent.effect("pay", key=f"pay-{number}") as effect:
+                effect.run(pay, number)
+                if way == "change_in_block":
+                    with agent.change() as state:
+                        state.step += 1
+
+    with node(hw, paying, grace_s=0.5) as running:
+        running.host.loop_grace_s = 0.5
+        hw.start(name, kind=paying)
+        until(lambda: len(calls) > 2, "it pays")
+        command(running, CommandKind.PAUSE, name)
+        await_end(running, name)
+        assert running.host.slots[name].restarts == 0 and len(calls) < 500
+        hw.cancel(name)
+
+
+def test_a_change_in_the_block_of_a_finished_effect_is_a_stop_point(hw, name):
+    calls = []
+
+    def pay(number):
+        calls.append(number)
+        time.sleep(0.5)
+
+    @headwater.loop(kind=name)
+    def paying(agent):
+        while (number := agent.state.step) < 100:
+            with agent.effect("pay", key=f"pay-{number}") as effect:
+                effect.run(pay, number)
+                with agent.change() as state:
+                    state.step += 1
+
+    with node(hw, paying, grace_s=30) as running:
+        hw.start(name, kind=paying)
+        until(lambda: calls, "it pays")
+        run = running.host.slots[name].run
+    assert not run.interrupted and hw.get(name).state.step == len(calls) < 20
+
+
+def test_a_pause_keeps_a_call_that_streams_with_stored_changes(hw, name):
+    calls = []
+
+    def ask():
+        calls.append(1)
+        for token in range(20):
+            time.sleep(0.1)
+            with headwater.current_agent().change() as state:
+                state.data["draft"] = token
+        return "note"
+
+    @headwater.loop(kind=name)
+    def streaming(agent):
+        if not agent.state.step:
+            with agent.effect("ask", idempotent=True) as effect:
+                note = effect.run(ask)
+            with agent.change() as state:
+                state.data["note"] = note
+                state.step += 1
+
+    with node(hw, streaming) as running:
+        running.host.loop_grace_s = 0.5
+        hw.start(name, kind=streaming)
+        until(lambda: calls, "it asks")
+        command(running, CommandKind.PAUSE, name)
+        await_end(running, name)
+        command(running, CommandKind.RESUME, name)
+        hw.result(name, timeout=PATIENCE)
+    assert len(calls) == 1
+
+
+def test_a_pause_keeps_a_weak_stream_that_is_longer_than_the_deadline(hw, name):
+    calls = []
+
+    @headwater.loop(kind=name, deadline="2s")
+    def streaming(agent):
+        if not agent.state.step:
+            calls.append(1)
+            for token in range(35):
+                time.sleep(0.1)
+                with agent.change(level="weak") as state:
+                    state.data["draft"] = token
+            with agent.change() as state:
+                state.step += 1
+
+    with node(hw, streaming) as running:
+        hw.start(name, kind=streaming)
+        until(lambda: calls, "it asks")
+        command(running, CommandKind.PAUSE, name)
+        await_end(running, name)
+        command(running, CommandKind.RESUME, name)
+        hw.result(name, timeout=PATIENCE)
+        assert (len(calls), running.host.kinds[name].statistics.timeouts) == (1, 0)
+
+
+def test_effects_are_decided_again_after_an_interruption(hw, model, name):
+    decided = []
+
+    def pay():
+        if not decided:
+            model(0)
+            raise TimeoutError
+
+    def decide(agent, effects):
+        decided.append(1)
+        for effect in effects:
+            agent.effect.withdraw(effect.key)
+
+    @headwater.loop(kind=name, decide_effects=decide)
+    def paying(agent):
+        try:
+            with agent.effect("pay", key="pay") as effect:
+                effect.run(pay)
+        except TimeoutError:
+            with agent.change() as state:
+                state.data["last_error"] = "timeout"
+            raise
+        return "paid"
+
+    with node(hw, paying) as running:
+        hw.start(name, kind=paying)
+        model.await_calls(1)
+        command(running, CommandKind.PAUSE, name)
+        model.replies.release()
+        await_end(running, name)
+        command(running, CommandKind.RESUME, name)
+        until(lambda: str(hw.status(name)) in ("done", "stopped"), "it ends")
+        assert (str(hw.status(name)), decided) == ("done", [1])
+
+
+def test_the_deadline_ends_a_loop_that_only_retries_a_failing_effect(hw, name):
+    calls = []
+
+    def ask():
+        calls.append(1)
+        raise ConnectionError
+
+    @headwater.loop(kind=name, deadline="1s")
+    def retrying(agent):
+        while True:
+            with suppress(ConnectionError), agent.effect("ask", idempotent=True) as effect:
+                return effect.run(ask)
+            time.sleep(0.2)
+
+    with node(hw, retrying, grace_s=0.1) as running:
+        running.host.loop_grace_s = 0.1
+        hw.start(name, kind=retrying)
+        until(lambda: running.host.kinds[name].statistics.timeouts, "it times out")
+        hw.cancel(name)
+    assert len(calls) > 1
+
+
+@pytest.mark.parametrize("act", ["drain", "pause"])
+def test_tasks_begin_no_call_after_their_own_stop_points(hw, name, act):
+    calls = []
+
+    @headwater.loop(kind=name)
+    async def fanning(agent):
+        left = [n for n in range(12) if n not in agent.state.messages]
+
+        async def work():
+            while left:
+                calls.append(number := left.pop())
+                await asyncio.sleep(0.3 + number / 300)
+                async with agent.change() as state:
+                    state.messages.append(number)
+                    state.step += 1
+
+        async with asyncio.TaskGroup() as group:
+            for _ in range(3):
+                group.create_task(work())
+
+    with node(hw, fanning, grace_s=2.0) as running:
+        running.host.loop_grace_s = 2.0
+        hw.start(name, kind=fanning)
+        until(lambda: calls, "it asks")
+        if act == "pause":
+            command(running, CommandKind.PAUSE, name)
+            await_end(running, name)
+            command(running, CommandKind.RESUME, name)
+            hw.result(name, timeout=PATIENCE)
+    with node(hw, fanning):
+        hw.result(name, timeout=PATIENCE)
+    assert sorted(calls) == list(range(12))
+
+
+def test_a_throttled_loop_that_is_abandoned_makes_no_call(hw, model, name):
+    ended = threading.Event()
+
+    @headwater.loop(kind=name)
+    def slow(agent):
+        try:
+            while True:
+                model(0)
+                with agent.change() as state:
+                    state.step += 1
+        finally:
+            ended.set()
+
+    with node(hw, slow, grace_s=0.1) as running:
+        hw.start(name, kind=slow)
+        model.await_calls(1)
+        command(running, CommandKind.THROTTLE, name, {"rate": 0.001})
+        model.replies.release()
+        slot = running.host.slots[name]
+        until(lambda: slot.is_idle, "it is delayed")
+        running.host.abandon(slot, SessionClosed("as when the lease expires"))
+        assert ended.wait(PATIENCE)
+    assert len(model.calls) == 1
+
+
+def test_a_recorded_failure_survives_a_pause(hw, model, name):
+    def refuse():
+        model(0)
+        raise ValueError("sold out")
+
+    @headwater.loop(kind=name)
+    def booking(agent):
+        try:
+            with agent.effect("book", key="book", idempotent=True) as effect:
+                return effect.run(refuse)
+        except ValueError:
+            with agent.effect("refund", key="refund") as effect:
+                effect.run(str)
+            with agent.change() as state:
+                state.data["refunded"] = True
+            return "refunded"
+
+    with node(hw, booking) as running:
+        hw.start(name, kind=booking)
+        model.await_calls(1)
+        command(running, CommandKind.PAUSE, name)
+        model.replies.release(2)
+        await_end(running, name)
+        command(running, CommandKind.RESUME, name)
+        assert hw.result(name, timeout=PATIENCE) == "refunded"
+    assert model.calls == [0]
+
+
+def test_a_wait_ends_once_the_effect_of_another_task_has(hw, model, name):
+    @headwater.loop(kind=name)
+    async def waiting(agent):
+        async def notify():
+            async with agent.effect("notify", key="notify") as effect:
+                await effect.run(asyncio.to_thread, model, 0)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(notify())
+            await agent.wait_for_message("approval")
+
+    with node(hw, waiting) as running:
+        hw.start(name, kind=waiting)
+        model.await_calls(1)
+        command(running, CommandKind.PAUSE, name)
+        model.replies.release()
+        await_end(running, name)
+        with hw.agent(name, claim="steal") as agent:
+            assert agent.effect.find("notify").result == "note 0"
+        hw.cancel(name)
+
+
+def test_a_pool_of_threads_with_effects_repeats_no_call_after_a_pause(hw, model, name):
+    @headwater.loop(kind=name)
+    def fanning(agent):
+        def ask(number):
+            with agent.effect("ask", key=f"ask-{number}") as effect:
+                return effect.run(model, number)
+
+        left = [n for n in range(20) if f"note {n}" not in agent.state.messages]
+        with ThreadPoolExecutor(2) as pool:
+            for done in as_completed([pool.submit(ask, n) for n in left]):
+                with agent.change() as state:
+                    state.messages.append(done.result())
+
+    with node(hw, fanning) as running:
+        hw.start(name, kind=fanning)
+        model.await_calls(2)
+        command(running, CommandKind.PAUSE, name)
+        slot = running.host.slots[name]
+        eventually(
+            lambda: model.replies.release() or not slot.stepping, PATIENCE, "it ends", step_s=0.2
+        )
+        assert len(model.calls) < 20
+        model.replies.release(20)
+        command(running, CommandKind.RESUME, name)
+        hw.result(name, timeout=PATIENCE)
+    assert sorted(model.calls) == list(range(20))

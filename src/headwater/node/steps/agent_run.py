@@ -72,6 +72,11 @@ class AgentRun:
         if self.waits is not None:
             self.waits.interrupt(error)
 
+    def restart_step(self) -> None:
+        """After a loop's interruption: let its step be repeated as after a crash."""
+        self.control.restart_step()
+        self._decided_for = None
+
     def step(self) -> Any:
         """Call the agent's step. The first one also creates the agent's object, and lets it decide
         its unknown effects, so that an error or a delay there counts as one of the step.

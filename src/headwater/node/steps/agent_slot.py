@@ -566,7 +566,9 @@ class AgentSlot:
             if not self._checks.keep_place(ended, self.step_started_s + self.kind.deadline_s):
                 self._leave_place()
             self.run, self.abandoned = None, ended.session
-            ended.interrupted, self._idle = self.stepping, None
+            ended.interrupted = self.stepping
+            self._wake_loop()
+            self._idle = None
             self.stepping, self.step_started_at = False, 0
             if error is not None:
                 self.restarts += 1

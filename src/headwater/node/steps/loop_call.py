@@ -4,24 +4,31 @@ To the node, the whole call is one step. Each change renews that step's deadline
 ``state.step`` is counted and paced like a step of a class.
 
 The node *asks* a loop to end for a stop, a pause, a cancellation or a move. A *stop point* is the
-end of a change by the body's own thread or task that is not weak, and is outside of any effect.
-The work before it is stored, so an interruption there repeats nothing.
+end of a change that is not weak, and is outside of any effect's call. The work before it is stored,
+so an interruption there repeats nothing. A loop may have no such point. After the grace time, it
+therefore also ends before an effect, after a change of nothing, and after a weak rise of its step.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import NoReturn, Protocol
 
-from headwater.concurrency.clock import wall_ms
-from headwater.concurrency.threads import WakeUp, current_caller
+from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.locks import SafeLock
+from headwater.concurrency.threads import WakeUp, current_caller, pause
 from headwater.config.levels import WEAK, Level
 from headwater.errors import HeadwaterError, SessionClosed
 from headwater.node.steps.agent_run import AgentRun
 from headwater.node.steps.agent_slot import AgentSlot
-from headwater.producer.steps.loop_hooks import LoopInterrupted
+from headwater.producer.steps.loop_hooks import LoopInterrupted, current_loop
+
+_POLL_S = 0.05
+_is_in_call = ContextVar("headwater_loop_call", default=False)
 
 
 class LoopHost(Protocol):
@@ -45,7 +52,9 @@ class LoopCall:
         self._step = self._control.sealed_step
         self._stored_changes = 0
         self._grace_ends_s = math.inf
-        """Counted from the first change that has found the loop asked to end."""
+        self._lock = SafeLock()
+        self._calls = 0
+        """The calls of effects that are running, in any thread or task."""
         self._wake = WakeUp()
         self.is_interrupted = False
 
@@ -61,18 +70,85 @@ class LoopCall:
             if not self.is_interrupted:
                 raise
         if self.is_interrupted:
-            self._control.restart_step()
+            self._run.restart_step()
 
     def check(self, session: object) -> None:
         """An interruption is like a crash: a ``finally`` block or a task changes nothing after it.
         A loop whose session has ended is interrupted too, or it could catch errors for ever.
         """
-        if session is self._session and (self.is_interrupted or self._session.ended):
+        has_ended = self._session.ended or self._slot.run is not self._run
+        if session is self._session and (self.is_interrupted or has_ended):
             self._interrupt()
 
     def _interrupt(self) -> NoReturn:
         self.is_interrupted = True
         raise LoopInterrupted
+
+    # Ending.
+
+    def _is_asked(self) -> bool:
+        """Whether the node asks the loop to end, and the caller is outside of any effect's call."""
+        if not self._slot.awaits_step_end(self._session):
+            self._grace_ends_s = math.inf
+            return False
+        return not _is_in_call.get()
+
+    def _is_late(self) -> bool:
+        """Whether the grace time has passed. It begins with the first call of this method."""
+        now_s = suspended_clock()
+        self._grace_ends_s = min(self._grace_ends_s, now_s + self._host.loop_grace_s)
+        return now_s > self._grace_ends_s
+
+    def _stop(self, *, may_be_in_call: bool = False) -> Iterator[float]:
+        """Keep the caller from further work, until the loop ends or is no longer asked to.
+
+        Only the body itself can be interrupted, since ``gather`` may return a task's exception as
+        its result. If the body does not come to a stop point, the loop is abandoned. A thread
+        without the body's context ``may_be_in_call``, and must not block that call for ever.
+        """
+        while self._is_asked():
+            self.check(self._session)
+            if current_caller() is self._main:
+                self._stop_if_asked()
+            elif self._is_late() and not self._calls:
+                why = f"agent {self._slot.agent_id!r}: its loop did not end in time"
+                self._host.abandon(self._slot, SessionClosed(why), self._run)
+            elif self._is_late() and may_be_in_call:
+                return
+            yield _POLL_S
+        self.check(self._session)
+
+    def _stop_if_asked(self) -> None:
+        """For the body itself. It waits for the calls of its tasks, which unwinding may cancel."""
+        self.check(self._session)
+        if self._is_asked():
+            with self._lock:
+                if not self._calls:
+                    self._interrupt()
+                self._grace_ends_s = -math.inf  # so that they begin no further ones
+
+    # Effects.
+
+    def pauses_before_effect(self) -> Iterator[float]:
+        """See `LoopHooks`."""
+        if self._is_asked() and self._is_late():
+            yield from self._stop()
+
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        """See `LoopHooks`."""
+        with self._lock:
+            self.check(self._session)
+            self._calls += 1
+        token = _is_in_call.set(True)
+        try:
+            yield
+        finally:
+            _is_in_call.reset(token)
+            with self._lock:
+                self._calls -= 1
+            if self._slot.is_idle:
+                self._control.inbox.wake()
 
     # Changes.
 
@@ -83,48 +159,29 @@ class LoopCall:
     def after_change(self, level: Level, *, is_empty: bool) -> None:
         """See `LoopHooks`."""
         for pause_s in self._pauses_after_change(level, is_empty):
-            self._wake.wait(pause_s)
+            self._wake.wait(pause_s) if current_caller() is self._main else pause(pause_s)
 
     async def after_change_async(self, level: Level, *, is_empty: bool) -> None:
         """See `LoopHooks`."""
         for pause_s in self._pauses_after_change(level, is_empty):
-            await self._wake.wait_async(pause_s)
+            is_main = current_caller() is self._main
+            await (self._wake.wait_async(pause_s) if is_main else asyncio.sleep(pause_s))
 
     def _pauses_after_change(self, level: Level, is_empty: bool) -> Iterator[float]:
-        slot, session = self._slot, self._session
-        is_asked = slot.awaits_step_end(session)
         step_before, self._step = self._step, self._control.sealed_step
         has_risen = self._step > step_before
         is_stored = level is not WEAK and not is_empty
-        # Weak changes alone have no stop point, so the deadline has to end such a loop.
-        if is_stored or has_risen or not (is_empty or is_asked):
-            slot.note_progress(session, ends_streak=has_risen)
-        if not is_asked:
-            self._grace_ends_s = math.inf
-        elif is_stored and self._may_stop():
-            self._interrupt()  # the node counts the step that this ends
-        elif level is not WEAK:
-            self._end_if_late()
+        if not is_empty:
+            self._slot.note_progress(self._session, ends_streak=has_risen)
+        is_streaming = level is WEAK and not has_risen
+        if not is_streaming and self._is_asked() and (is_stored or self._is_late()):
+            yield from self._stop(may_be_in_call=current_loop.get() is None)
         if is_stored:
             self._note_stored()
-        if has_risen:
+        if has_risen:  # after an interruption, the node counts the step
             began_s = self._count_step()
             if is_stored and current_caller() is self._main:
                 yield from self._pace(began_s)
-
-    def _may_stop(self) -> bool:
-        return current_caller() is self._main and not self._control.running_effects()
-
-    def _end_if_late(self) -> None:
-        """Abandon a loop that makes changes for the whole grace time without a stop point, as one
-        does whose changes are all in other tasks.
-        """
-        now_s = self._host.clock()
-        self._grace_ends_s = min(self._grace_ends_s, now_s + self._host.loop_grace_s)
-        is_in_call = any(self._control.running_effects().values())
-        if now_s > self._grace_ends_s and not is_in_call:
-            why = f"agent {self._slot.agent_id!r}: its loop did not end in time"
-            self._host.abandon(self._slot, SessionClosed(why), self._run)
 
     def _note_stored(self) -> None:
         """A loop need not raise its step. It is blamed for a crash of its node only until it has
@@ -155,6 +212,7 @@ class LoopCall:
             while (pause_s := self._slot.pace_s(self._run, began_s)) > 0:
                 self._stop_if_asked()
                 yield pause_s
+        self.check(self._session)
 
     def wait_for_message(self, has_message: Callable[[], bool], timeout_s: float) -> bool:
         """See `LoopHooks`."""
@@ -192,8 +250,3 @@ class LoopCall:
 
         with self._slot.idling(self._run, self._control.inbox.wake):
             yield is_over
-
-    def _stop_if_asked(self) -> None:
-        self.check(self._session)
-        if self._slot.awaits_step_end(self._session) and self._may_stop():
-            self._interrupt()

@@ -71,13 +71,15 @@ def as_loops_end(
     wait_until: Callable[[Callable[[], bool]], object],
 ) -> Iterator[list[AgentSlot]]:
     """Ask the loops among these agents to end. Yields the other agents now, and then the loops as
-    they end or exceed their deadlines, at the latest at ``until_s``.
+    they end. None is awaited for longer than its deadline, or beyond ``until_s``.
     """
+    began_s = suspended_clock()
 
     def is_spared(slot: AgentSlot) -> bool:
         # A Harness executes the command on the thread of a loop that stops its own agent.
         is_caller = (run := slot.run) is not None and run.session is current_agent()
-        is_late = suspended_clock() >= until_s or slot.is_overdue(host.clock())
+        ends_s = min(until_s, began_s + slot.kind.deadline_s)
+        is_late = suspended_clock() >= ends_s or slot.is_overdue(host.clock())
         return slot.kind.is_loop and slot.stepping and not (is_caller or is_late)
 
     def hold(slot: AgentSlot) -> AbstractContextManager[object]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
@@ -247,6 +247,8 @@ class EffectBlock:
         """Yield durations to sleep, while parallel callers may yet ask for unused results."""
         # A function's turn that is being stopped or cancelled may delay the effect, or raise here.
         yield from stop_points.get().pauses_before_effect(self._session)
+        if (loop := self._session._loop) is not None:
+            yield from loop.pauses_before_effect()
         unused_count = 0
         deadline_s = 0.0
         pause_s = _FIRST_POLL_S
@@ -565,10 +567,11 @@ class EffectBlock:
         It is entered before `_calling`, inside which a signal's exception leaves the effect
         unknown.
         """
-        outer = _enclosing.get()
+        outer, loop = _enclosing.get(), self._session._loop
         try:
             _enclosing.set((*outer, (self._session.agent_id, self._key)))
-            yield
+            with nullcontext() if loop is None else loop.calling():
+                yield
         finally:
             _enclosing.set(outer)
 

@@ -26,6 +26,7 @@ from headwater.producer.effects.attempt import StepAttempt
 from headwater.producer.publish.pending import PendingRecord
 from headwater.producer.sessions.change import Change
 from headwater.producer.sessions.mutex import FairMutex
+from headwater.producer.steps.loop_hooks import LoopHooks
 from headwater.producer.steps.waits import stop_points
 from headwater.state.drafts.draft import StateView
 from headwater.state.drafts.views import unwrap
@@ -68,6 +69,7 @@ class EffectOwner(Protocol):
     """What effects need of the session that owns their agent."""
 
     _invalidated: HeadwaterError | None
+    _loop: LoopHooks | None
 
     @property
     def agent_id(self) -> str:

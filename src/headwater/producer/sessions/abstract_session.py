@@ -45,7 +45,7 @@ from headwater.producer.publish.unreported import Hazard, OutcomeReport, Unrepor
 from headwater.producer.sessions.change import Change, TracedChange
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.working_copy import WorkingCopy
-from headwater.producer.steps.loop_hooks import check_loop, current_loop
+from headwater.producer.steps.loop_hooks import current_loop
 from headwater.recovery import Recovered
 from headwater.state.diff import diff
 from headwater.state.drafts.draft import StateView
@@ -102,9 +102,14 @@ class AbstractSession(WorkingCopy, ABC):
         """
         if isinstance(expected_version, str):
             expected_version = as_count(expected_version, "expected_version")
-        if (loop := current_loop.get()) is not None:  # `check_loop`, inlined for speed
+        if (loop := current_loop.get() or self._loop) is not None:  # `_check_loop`, for speed
             loop.check(self)
         return self._new_change(level, expected_version)
+
+    def _check_loop(self) -> None:
+        """Raise `LoopInterrupted` if the caller belongs to a loop that has to end."""
+        if (loop := current_loop.get() or self._loop) is not None:
+            loop.check(self)
 
     def _new_change(self, level: LevelLike | None, expected_version: int | None) -> Change:
         if is_tracing():
@@ -155,7 +160,7 @@ class AbstractSession(WorkingCopy, ABC):
 
     def replace(self, state: AgentState, *, level: LevelLike | None = None) -> None:
         """Make the state equal to ``state`` in one change: for callers who have whole states."""
-        check_loop(self)
+        self._check_loop()
         level, version = self._level_of(level), self.version
         with span("change", agent_id=self.agent_id):
             self._call_locked(self._replacing, self._replace, state, level)
@@ -164,7 +169,7 @@ class AbstractSession(WorkingCopy, ABC):
 
     async def _replace_async(self, state: AgentState, *, level: LevelLike | None = None) -> None:
         """:meth:`replace` without blocking the event loop."""
-        check_loop(self)
+        self._check_loop()
         level, version = self._level_of(level), self.version
         with span("change", agent_id=self.agent_id):
             await self._call_locked_async(self._replacing, self._replace, state, level)
@@ -380,7 +385,7 @@ class AbstractSession(WorkingCopy, ABC):
         self, topics: Collection[str], timeout: DurationLike | None
     ) -> tuple[Callable[[], bool], float]:
         """The condition and the timeout in seconds of :meth:`wait_for_message`."""
-        check_loop(self)
+        self._check_loop()
         timeout_s = math.inf if timeout is None else as_duration(timeout, "timeout").total_seconds()
         return partial(self._has_message, as_topics(topics)), timeout_s
 

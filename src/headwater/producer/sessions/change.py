@@ -173,10 +173,10 @@ class Change:
             if session._has_follow_up:
                 session._follow_up()
         if (loop := session._loop) is not None and error is None:
-            if self._is_internal:
-                loop.note_progress()
-            else:
+            if not self._is_internal:
                 loop.after_change(level, is_empty=pending is None)
+            elif pending is not None:
+                loop.note_progress()
 
     async def __aenter__(self) -> StateView:
         session, caller = self._session, current_caller()
@@ -218,10 +218,10 @@ class Change:
             if session._has_follow_up:
                 await in_session_thread(session._follow_up)
         if (loop := session._loop) is not None and error is None:
-            if self._is_internal:
-                loop.note_progress()
-            else:
+            if not self._is_internal:
                 await loop.after_change_async(level, is_empty=self.pending is None)
+            elif self.pending is not None:
+                loop.note_progress()
 
 
 class TracedChange(Change):

@@ -65,7 +65,6 @@ from headwater.producer.publish.unreported import Hazard, OutcomeReport
 from headwater.producer.sessions.abstract_session import AbstractSession
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.restored import Restored as Restored
-from headwater.producer.steps.loop_hooks import check_loop
 from headwater.recovery.history.time_travel import Moment, PastState, travel
 from headwater.state.conversations import attach_copies
 from headwater.state.drafts.draft import StateView
@@ -512,7 +511,7 @@ class Session(AbstractSession):
     @property
     def effect(self) -> EffectLedger:
         """``with agent.effect("send_invoice", key=...) as effect``: a call that is made once."""
-        check_loop(self)
+        self._check_loop()
         return EffectLedger(self._ledger_writer(), self._types)
 
     def _ledger_writer(self) -> LedgerWriter:
@@ -654,7 +653,7 @@ class Session(AbstractSession):
 
         The transaction holds the mutex until :meth:`_leave`.
         """
-        check_loop(self)
+        self._check_loop()
         self._check_blocked()
         mutex = self._mutex
         try:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Protocol
 
@@ -20,6 +21,12 @@ class LoopHooks(Protocol):
 
     def check(self, session: object) -> None:
         """Before the program changes ``session`` or waits on it. May raise `LoopInterrupted`."""
+
+    def pauses_before_effect(self) -> Iterator[float]:
+        """Yields the seconds of each sleep before a new effect. May raise as :meth:`check`."""
+
+    def calling(self) -> AbstractContextManager[None]:
+        """Surrounds the call of an effect. May raise before it, as :meth:`check`."""
 
     def note_progress(self) -> None:
         """After a change of the ledger of effects."""
@@ -41,9 +48,3 @@ class LoopHooks(Protocol):
 
 current_loop: ContextVar[LoopHooks | None] = ContextVar("headwater_loop", default=None)
 """The call that the running code belongs to. A task keeps it after that call has ended."""
-
-
-def check_loop(session: object) -> None:
-    """Raise `LoopInterrupted` if the caller belongs to a loop that may no longer use a session."""
-    if (loop := current_loop.get()) is not None:
-        loop.check(session)
