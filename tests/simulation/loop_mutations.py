@@ -8,7 +8,11 @@ OF_LOOPS = (
     Mutation(
         name="loop-interrupted-after-a-weak-change",
         module="headwater.node.steps.loop_call",
-        replace={"elif is_stored and self._may_stop():": "elif self._may_stop():"},
+        replace={
+            "if not is_streaming and self._is_asked() and (is_stored or self._is_late()):": (
+                "if self._is_asked():"
+            )
+        },
         seeds=10,
         found_by=2,
         only=("loops",),
@@ -16,7 +20,7 @@ OF_LOOPS = (
     Mutation(
         name="loop-never-interrupted",
         module="headwater.node.steps.loop_call",
-        replace={"is_asked = slot.awaits_step_end(session)": "is_asked = False"},
+        replace={"return not _is_in_call.get()": "return False"},
         seeds=10,
         found_by=2,
         only=("loops",),

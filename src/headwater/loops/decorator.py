@@ -113,8 +113,8 @@ def loop(body: Any = None, /, **options: Any) -> Any:
     - Another thread or task of the loop is held after its own change, and the loop is abandoned
       after the grace time. Make parallel calls effects, or their results are lost when the body
       ends. A thread pool then still runs its queued calls, unless they are effects.
-    - Only the body's own ``wait_for_message`` suspends the deadline. It is not interrupted within an
-      effect, or with ``timeout=0``.
+    - Only the body's own ``wait_for_message`` suspends the deadline. It is not interrupted within
+      an effect, or with ``timeout=0``.
     - A node runs up to 1,000 plain loops at once, each on a thread, whatever ``--threads`` is.
       Further ones stay ``pending``. A loop that has returned a ``Wait`` does not count, but one in
       ``wait_for_message`` does. That also holds for ``max_running``.

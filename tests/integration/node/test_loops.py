@@ -143,7 +143,7 @@ def test_a_loop_is_called_once_and_each_rise_counts_as_a_step(hw, model, name, i
     assert model.entries == 1
 
 
-@both
+@pytest.mark.parametrize("is_async", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("act", ["stop", "cancel", "pause", "drain", "restart", "recovery"])
 def test_a_call_in_progress_is_stored_before_the_loop_ends(hw, model, name, is_async, act):
     research = researcher(model, is_async, name)
@@ -271,6 +271,7 @@ def test_an_effect_is_not_interrupted_and_keeps_its_result(hw, model, name, key)
 
 
 @pytest.mark.parametrize("way", ["replace", "transaction", "task"])
+@pytest.mark.long
 def test_a_pause_ends_a_loop_however_it_changes_its_state(hw, name, way):
     async def advance(agent, client):
         if way == "replace":
@@ -334,6 +335,7 @@ def test_a_wait_for_a_message_suspends_the_deadline_and_ends_at_once(hw, name, i
         assert hw.result(name, timeout=PATIENCE) == "went"
 
 
+@pytest.mark.long
 def test_the_deadline_counts_from_the_last_change(hw, model, name):
     @headwater.loop(kind=name, deadline="2s")
     def slow(agent):
@@ -366,6 +368,7 @@ def test_a_routine_check_does_not_interrupt_a_loop(hw, model, name):
 
 
 @both
+@pytest.mark.long
 def test_a_throttled_loop_is_delayed_but_not_interrupted(hw, model, name, is_async):
     research = researcher(model, is_async, name)
     with node(hw, research) as running:
@@ -411,6 +414,7 @@ def test_plain_loops_beyond_the_limit_stay_pending(hw, model, name, monkeypatch)
 
 
 @pytest.mark.parametrize("way", ["change_in_block", "weak", "effects_only"])
+@pytest.mark.long
 def test_a_pause_ends_a_loop_without_the_usual_stop_point(hw, name, way):
     calls = []
 
@@ -465,6 +469,7 @@ def test_a_change_in_the_block_of_a_finished_effect_is_a_stop_point(hw, name):
     assert not run.interrupted and hw.get(name).state.step == len(calls) < 20
 
 
+@pytest.mark.long
 def test_a_pause_keeps_a_call_that_streams_with_stored_changes(hw, name):
     calls = []
 
@@ -496,6 +501,7 @@ def test_a_pause_keeps_a_call_that_streams_with_stored_changes(hw, name):
     assert len(calls) == 1
 
 
+@pytest.mark.long
 def test_a_pause_keeps_a_weak_stream_that_is_longer_than_the_deadline(hw, name):
     calls = []
 
@@ -555,6 +561,7 @@ def test_effects_are_decided_again_after_an_interruption(hw, model, name):
         assert (str(hw.status(name)), decided) == ("done", [1])
 
 
+@pytest.mark.long
 def test_the_deadline_ends_a_loop_that_only_retries_a_failing_effect(hw, name):
     calls = []
 
@@ -578,6 +585,7 @@ def test_the_deadline_ends_a_loop_that_only_retries_a_failing_effect(hw, name):
 
 
 @pytest.mark.parametrize("act", ["drain", "pause"])
+@pytest.mark.long
 def test_tasks_begin_no_call_after_their_own_stop_points(hw, name, act):
     calls = []
 
@@ -611,6 +619,7 @@ def test_tasks_begin_no_call_after_their_own_stop_points(hw, name, act):
     assert sorted(calls) == list(range(12))
 
 
+@pytest.mark.long
 def test_a_throttled_loop_that_is_abandoned_makes_no_call(hw, model, name):
     ended = threading.Event()
 
@@ -636,6 +645,7 @@ def test_a_throttled_loop_that_is_abandoned_makes_no_call(hw, model, name):
     assert len(model.calls) == 1
 
 
+@pytest.mark.long
 def test_a_recorded_failure_survives_a_pause(hw, model, name):
     def refuse():
         model(0)
@@ -686,6 +696,7 @@ def test_a_wait_ends_once_the_effect_of_another_task_has(hw, model, name):
         hw.cancel(name)
 
 
+@pytest.mark.long
 def test_a_pool_of_threads_with_effects_repeats_no_call_after_a_pause(hw, model, name):
     @headwater.loop(kind=name)
     def fanning(agent):

@@ -11,7 +11,6 @@ therefore also ends before an effect, after a change of nothing, and after a wea
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,7 +19,7 @@ from typing import NoReturn, Protocol
 
 from headwater.concurrency.clock import suspended_clock, wall_ms
 from headwater.concurrency.locks import SafeLock
-from headwater.concurrency.threads import WakeUp, current_caller, pause
+from headwater.concurrency.threads import WakeUp, current_caller
 from headwater.config.levels import WEAK, Level
 from headwater.errors import HeadwaterError, SessionClosed
 from headwater.node.steps.agent_run import AgentRun
@@ -159,13 +158,16 @@ class LoopCall:
     def after_change(self, level: Level, *, is_empty: bool) -> None:
         """See `LoopHooks`."""
         for pause_s in self._pauses_after_change(level, is_empty):
-            self._wake.wait(pause_s) if current_caller() is self._main else pause(pause_s)
+            self._own_wake().wait(pause_s)
 
     async def after_change_async(self, level: Level, *, is_empty: bool) -> None:
         """See `LoopHooks`."""
         for pause_s in self._pauses_after_change(level, is_empty):
-            is_main = current_caller() is self._main
-            await (self._wake.wait_async(pause_s) if is_main else asyncio.sleep(pause_s))
+            await self._own_wake().wait_async(pause_s)
+
+    def _own_wake(self) -> WakeUp:
+        """A `WakeUp` has one waiter, and only the body's waits have to end early."""
+        return self._wake if current_caller() is self._main else WakeUp()
 
     def _pauses_after_change(self, level: Level, is_empty: bool) -> Iterator[float]:
         step_before, self._step = self._step, self._control.sealed_step
