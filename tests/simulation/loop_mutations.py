@@ -30,7 +30,7 @@ OF_LOOPS = (
         module="headwater.loops.decorator",
         replace={"if result is None or isinstance(result, Wait": "if isinstance(result, Wait"},
         seeds=10,
-        found_by=2,
+        found_by=3,
         only=("loops",),
     ),
 )
