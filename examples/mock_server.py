@@ -22,6 +22,12 @@ from tempfile import TemporaryDirectory
 from headwater.local import LocalKafka
 
 
+def tool_call(key, name, **arguments):
+    """An item of a message's ``tool_calls``."""
+    function = {"name": name, "arguments": json.dumps(arguments)}
+    return {"id": f"call_{key}", "type": "function", "function": function}
+
+
 def pay_invoices(messages):
     """The mock's next message: it pays the numbers in the task, one sentence at a time."""
     task = messages[0]["content"]
@@ -30,14 +36,16 @@ def pay_invoices(messages):
     if turn >= len(batches):
         paid = sum(message.get("content") == "paid" for message in messages)
         return {"role": "assistant", "content": f"{paid} invoices are paid."}
-    calls = [
-        {
-            "id": f"call_{number}",
-            "type": "function",
-            "function": {"name": "Pay", "arguments": json.dumps({"invoice": int(number)})},
-        }
-        for number in batches[turn]
-    ]
+    calls = [tool_call(number, "Pay", invoice=int(number)) for number in batches[turn]]
+    return {"role": "assistant", "content": None, "tool_calls": calls}
+
+
+def search_names(messages):
+    """The mock's next message: a search for each name in the question, and then the results."""
+    if results := [each["content"] for each in messages if each["role"] == "tool"]:
+        return {"role": "assistant", "content": " ".join(results)}
+    names = re.findall(r" ([A-Z]\w+)", messages[0]["content"])
+    calls = [tool_call(name, "Search", word=name) for name in names]
     return {"role": "assistant", "content": None, "tool_calls": calls}
 
 
@@ -133,10 +141,16 @@ class ChatHandler(BaseHTTPRequestHandler):
         """Log nothing."""
 
 
+class ChatServer(ThreadingHTTPServer):
+    """Accepts the connections of many agents at once."""
+
+    request_queue_size = 256
+
+
 @contextmanager
 def mock_server(reply=pay_invoices):
     """Serve on a free local port; yields the variables that point the SDK at it."""
-    with ThreadingHTTPServer(("127.0.0.1", 0), ChatHandler) as server:
+    with ChatServer(("127.0.0.1", 0), ChatHandler) as server:
         server.reply = reply
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}/v1"
