@@ -275,17 +275,24 @@ def test_the_deadline_counts_from_the_last_change_and_not_during_a_wait():
 
 
 def test_a_wait_can_be_cancelled_during_the_step_of_another_agent():
-    @headwater.loop
-    async def impatient(agent, seconds):
-        with suppress(TimeoutError):
-            async with asyncio.timeout(0.05):
-                await (asyncio.sleep(1) if seconds else agent.wait_for_message())
-        await asyncio.sleep(seconds)
+    timeouts = []
 
-    with Harness(impatient) as harness:
-        harness.start("a", kind=impatient, task=0, run=False)
-        harness.start("b", kind=impatient, task=0.01)
-        assert harness.agents(status="done") == ["a", "b"]
+    @headwater.loop
+    async def impatient(agent):
+        async with asyncio.timeout(None) as timeout:
+            timeouts.append(timeout)
+            await agent.wait_for_message()
+
+    @headwater.loop
+    async def other(agent):
+        timeouts[0].reschedule(0)
+        await asyncio.sleep(0.01)
+
+    with Harness(impatient, other) as harness:
+        harness.start("a", kind=impatient)
+        with pytest.raises(TimeoutError):
+            harness.start("b", kind=other)
+        assert harness.status("b") == "done"
 
 
 def test_a_wait_within_an_effect_ends_only_when_the_loop_is_abandoned():
