@@ -19,12 +19,13 @@ BENCHES = (
     *("failover", "detection", "checker", "consistency", "console", "growth"),
     *("request", "footprint", "monitoring", "langgraph", "turns", "loop"),
     *("messages", "year", "lives", "intake", "expiry", "encryption", "slow", "tables", "scale"),
-    *("distance", "http", "memory", "sync"),
+    *("distance", "http", "memory", "sync", "capacity"),
 )
 _OWNERS = {"engine": "lives", "slow": "lives", "part": "scale"}
 _OWNERS |= dict.fromkeys(("phase", "brokers"), "failover")
-_OWNERS |= {"against": "failover or lives or memory", "rounds": "failover or lives"}
+_OWNERS |= {"against": "failover or lives or memory", "rounds": "capacity or failover or lives"}
 _OWNERS |= {"call": "distance", "trace": "distance or http", "cache_bytes": "memory"}
+_OWNERS |= {"window": "capacity or year"}
 
 
 def _two_sizes(text: str) -> tuple[int, int]:
@@ -45,7 +46,11 @@ def _two_sizes(text: str) -> tuple[int, int]:
 )
 @click.option("--sizes", type=_two_sizes, metavar="A,B", help="year: finished conversations.")
 @click.option("--sleeping", type=click.IntRange(2000), help="year: sleeping agents.")
-@click.option("--window", type=click.FloatRange(4), help="year: seconds of idle time to measure.")
+@click.option(
+    "--window",
+    type=click.FloatRange(4),
+    help="year: seconds of idle time to measure; capacity: seconds at full load.",
+)
 @click.option(
     "--without",
     type=click.Choice(["finished", "retention", "backup", "sleeping", "dbos"]),
@@ -55,7 +60,10 @@ def _two_sizes(text: str) -> tuple[int, int]:
 @click.option(
     "--engine",
     type=click.Choice(
-        ["headwater", "headwater_function", "headwater_no_services", "dbos", "restate", "temporal"]
+        [
+            *("headwater", "headwater_function", "headwater_loop", "headwater_no_services"),
+            *("dbos", "restate", "temporal"),
+        ]
     ),
     multiple=True,
     help="lives: run only this engine; may be repeated.",
@@ -80,7 +88,9 @@ def _two_sizes(text: str) -> tuple[int, int]:
 )
 @click.option("--cache-bytes", metavar="SIZE", help="memory: the compactor's; 8MiB by default.")
 @click.option(
-    "--rounds", type=click.IntRange(1), help="failover: kills in each phase; lives: rounds."
+    "--rounds",
+    type=click.IntRange(1),
+    help="failover: kills in each phase; capacity, lives: rounds.",
 )
 @click.option(
     "--brokers", type=click.Choice([1, 3]), help="failover: 1 for a machine that three overload."

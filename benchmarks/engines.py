@@ -32,7 +32,10 @@ from benchmarks.isolation import adopt_orphans, isolate_network
 from benchmarks.peers import servers
 from benchmarks.peers.environment import peer_python
 from benchmarks.traffic import CountedKafka, counted_kafka
+from headwater.config import Config
 from headwater.diagnostics.text import install_hint
+from headwater.fleet.processes import read_processes
+from headwater.fleet.records import ProcessRole
 from headwater.local import prepare
 from headwater.local.ports import is_free
 from headwater.process.supervise import ChildProcesses, headwater_command
@@ -229,6 +232,17 @@ class HeadwaterEngine(Engine):
         """A worker that runs only one class of the app."""
         run = ("node", "run", f"{self._app}:{kind}", "--node-id", name, *options)
         self._spawn(name, headwater_command(*run))
+
+    def wait_for_nodes(self, config: Config, *names: str) -> None:
+        """Until these workers send heartbeats."""
+
+        def live() -> set[str]:
+            views = read_processes(config)
+            return {
+                each.node_id for each in views if each.is_live and each.role is ProcessRole.NODE
+            }
+
+        self.wait_for(f"the nodes {names}", lambda: set(names) <= live())
 
     def start_expiry(self, keep: str) -> int:
         """Start a retention instance with this ``finished_keep``; the port of its metrics."""

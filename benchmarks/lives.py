@@ -32,21 +32,28 @@ TARGETS = {
     "life_vs_dbos": Target(at_most=0.7),
     "idle_pss_mb": Target(at_most=450),
     "ready_s": Target(at_most=6),
+    "loop_cpu_over_class": Target(at_most=1.1),
+    "loop_cpu_vs_dbos": Target(at_most=0.5),
 }
 AGAINST_TARGETS = {"slow_model_cpu_ratio": Target(at_most=0.75)}
 """Set for the baseline, ``--against d83d815b``."""
-_FUNCTION, _NO_SERVICES, _AGAINST = "headwater_function", "headwater_no_services", "against"
-_PREFIXES = {"headwater": "", _FUNCTION: "function_"}
+_FUNCTION, _LOOP = "headwater_function", "headwater_loop"
+_NO_SERVICES, _AGAINST = "headwater_no_services", "against"
+_PREFIXES = {"headwater": "", _LOOP: "loop_", _FUNCTION: "function_"}
 """The sides that have top-level fields, and the prefix of each side's fields."""
 _OWN_FIGURES = (
     *("idle_cpu_share", "idle_pss_mb", "ready_s"),
     *("slow_model_cpu_ms", "slow_model_fixed_cpu_ms", "slow_model_marginal_cpu_ms"),
     "settled_idle_cpu_share",
 )
-_FUNCTION_RATIOS = {
-    "function_cpu_over_class": ("cpu_ms", "headwater"),
-    "function_worker_cpu_over_class": ("cpu_ms_worker", "headwater"),
-    "slow_model_function_cpu_over_class": ("slow_model_cpu_ms", "headwater"),
+_CLASS_RATIOS = {
+    name: {
+        f"{prefix}cpu_over_class": ("cpu_ms", "headwater"),
+        f"{prefix}worker_cpu_over_class": ("cpu_ms_worker", "headwater"),
+        f"slow_model_{prefix}cpu_over_class": ("slow_model_cpu_ms", "headwater"),
+    }
+    for name, prefix in _PREFIXES.items()
+    if prefix
 }
 _RATIOS = {
     "cpu_vs_dbos": ("cpu_ms", "dbos"),
@@ -58,6 +65,8 @@ _RATIOS = {
     "cpu_vs_restate_lean": ("cpu_ms", "restate_lean"),
     "rate_vs_dbos_lean": ("lives_per_s", "dbos_lean"),
     "life_vs_dbos_lean": ("life_ms", "dbos_lean"),
+    "slow_model_cpu_vs_dbos": ("slow_model_cpu_ms", "dbos"),
+    "slow_model_cpu_vs_restate": ("slow_model_cpu_ms", "restate"),
     "slow_model_cpu_vs_dbos_lean": ("slow_model_cpu_ms", "dbos_lean"),
     "slow_model_cpu_vs_restate_lean": ("slow_model_cpu_ms", "restate_lean"),
 }
@@ -68,6 +77,7 @@ _AGAINST_RATIOS = {
 _APPS = {
     "headwater": "benchmarks.lives_agents",
     _AGAINST: "benchmarks.lives_agents",
+    _LOOP: "benchmarks.lives_loop",
     _NO_SERVICES: "benchmarks.lives_agents",
     _FUNCTION: "benchmarks.lives_function",
     "dbos": "benchmarks.peers.dbos_lives",
@@ -112,8 +122,8 @@ def run(
         targets=TARGETS | AGAINST_TARGETS if against else TARGETS,
         setup={**sizes, "turns": TURNS, "slow_model_s": SLOW_MODEL_S, "postgres": POSTGRES},
         notes=[
-            "ratios are the class's figure over the peer's, and function_* are of the function; "
-            "no engine waits for the disk"
+            "ratios are the class's figure over the peer's, function_* are the function's, and "
+            "loop_* the loop's; no engine waits for the disk"
         ],
     )
     report.setup["against"] = against or None
@@ -133,7 +143,8 @@ def run(
         tree = str(tree_of(against, Path(scratch))) if against else None
         _run_rounds(report, names, rounds or (1 if quick or slow else 3), sizes | {"tree": tree})
     report.tables.append(_table(report.sides))
-    for name in filter(names.__contains__, _PREFIXES):
+    ours = [name for name in _PREFIXES if name in names]
+    for name in ours[:1] if quick else ours:
         say(f"counting requests: {name}")
         counted = run_side("benchmarks.lives:count_requests", name=name, **sizes)
         report.details[f"{_PREFIXES[name]}requests"] = counted.pop("requests")
@@ -178,10 +189,14 @@ def _engine_of(name: str) -> str:
 
 def left_out(names: Sequence[str]) -> set[str]:
     """The targets that need an engine other than these."""
-    if "headwater" not in names:
-        return {*TARGETS, *AGAINST_TARGETS}
-    peers = {field: peer.removesuffix(f"_{LEAN}") for field, (_, peer) in _RATIOS.items()}
-    return {field for field in TARGETS if field in peers and peers[field] not in names}
+    return {field for field in TARGETS | AGAINST_TARGETS if not _engines_for(field) <= set(names)}
+
+
+def _engines_for(target: str) -> set[str]:
+    name = _LOOP if target.startswith(_PREFIXES[_LOOP]) else "headwater"
+    ratios = _prefixed(name, _RATIOS) | _CLASS_RATIOS.get(name, {})
+    _, other = ratios.get(target, ("", name))
+    return {name, other.removesuffix(f"_{LEAN}")}
 
 
 def schedule(names: Sequence[str], rounds: int) -> list[list[str]]:
@@ -198,7 +213,8 @@ def figures(results: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
     for name in filter(results.__contains__, _PREFIXES):
         own = {field: results[name][field] for field in _OWN_FIGURES if field in results[name]}
         found |= _prefixed(name, _ratios(results, name, _RATIOS) | own)
-    return found | _ratios(results, _FUNCTION, _FUNCTION_RATIOS)
+        found |= _ratios(results, name, _CLASS_RATIOS.get(name, {}))
+    return found
 
 
 def _ratios(
@@ -212,7 +228,7 @@ def _ratios(
     }
 
 
-def _prefixed(name: str, fields: Mapping[str, float]) -> dict[str, float]:
+def _prefixed[T](name: str, fields: Mapping[str, T]) -> dict[str, T]:
     return {_PREFIXES[name] + field: value for field, value in fields.items()}
 
 
@@ -236,15 +252,18 @@ def measure(params: dict[str, Any]) -> dict[str, Any]:
         engine.ask("lives", "warm", params["warm"], 10, PATIENCE_S)
         time.sleep(_SETTLE_S)
         forms = ["load", LEAN] if name in _WITH_LEAN_FORM else ["load"]
+        if params.get("lean_first"):
+            forms.reverse()
         found: dict[str, dict[str, float]] = {form: {} for form in forms}
         if params["lives"]:
             found["load"] = _idle(engine, params["idle_s"])
             limit_s = params["limit_s"] / len(forms)
-            for form in forms[:: -1 if params.get("lean_first") else 1]:
+            for form in forms:
                 found[form] |= _single_and_load(engine, form, params, limit_s)
         if count := params.get("slow_lives"):
             _let_work_finish(engine, params)
-            found[forms[-1]] |= _slow_calls(engine, forms[-1], count, params["window_s"])
+            for form in forms:  # each ends with a rest that is longer than this pause
+                found[form] |= _slow_calls(engine, form, count, params["window_s"])
     return found.pop("load") | {"ready_s": ready_s} | found
 
 
@@ -330,7 +349,7 @@ def _slow_calls(engine: Engine, form: str, count: int, idle_s: float) -> dict[st
     began_s = time.monotonic()
     load = _load(engine, f"{SLOW_MODEL}-{form}", count, count, PATIENCE_S, _RAMP_S)
     took_s = time.monotonic() - began_s
-    later, settled = _cpu_shares(engine, _LATER_S), _cpu_shares(engine, idle_s)
+    later, settled = cpu_shares(engine, _LATER_S), cpu_shares(engine, idle_s)
     load |= whole_cost(load, took_s, later, settled)
     idle = by_role("settled_idle_cpu_share", settled, 1, without="client")
     return {f"{SLOW_MODEL}_{key}": value for key, value in load.items()} | idle
@@ -353,7 +372,7 @@ def whole_cost(
     }
 
 
-def _cpu_shares(engine: Engine, seconds: float) -> Counter[str]:
+def cpu_shares(engine: Engine, seconds: float) -> Counter[str]:
     """The share of a core that each role uses from now on."""
     before, began_s = engine.cpu_s(), time.monotonic()
     time.sleep(seconds)
@@ -364,7 +383,7 @@ def _cpu_shares(engine: Engine, seconds: float) -> Counter[str]:
 def _idle(engine: Engine, seconds: float) -> dict[str, float]:
     """The totals are of the installation, to which the client does not belong."""
     return {
-        **by_role("idle_cpu_share", _cpu_shares(engine, seconds), 1, without="client"),
+        **by_role("idle_cpu_share", cpu_shares(engine, seconds), 1, without="client"),
         **by_role("idle_pss_mb", engine.pss_mb(), 1, without="client"),
         "idle_processes": engine.processes().total() - 1,
     }

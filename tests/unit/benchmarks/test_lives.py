@@ -9,12 +9,13 @@ import psutil
 import pytest
 from rich.console import Console
 
-from benchmarks import lives
+from benchmarks import lives, lives_agents, lives_loop
 from benchmarks.child import ROOT, SideFailed, run_side
 from benchmarks.engines import Engine, RestateEngine, running
-from benchmarks.lives_load import LivesDriver, digest, reply_of
+from benchmarks.lives_load import TURNS, LivesDriver, digest, reply_of
 from benchmarks.peers import servers
 from benchmarks.report import print_tables
+from headwater.testing import Harness
 from tests.support.relay import Traffic
 
 linux = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
@@ -86,10 +87,11 @@ def test_a_lost_turn_fails_the_run():
 @pytest.fixture
 def sides(monkeypatch):
     """What each engine's round gives, or raises."""
-    results = dict.fromkeys([*lives.ENGINES, "headwater_function", "headwater_no_services"], OURS)
+    results = dict.fromkeys(lives._APPS, OURS)
     counted = {"requests_per_life": 20, "idle_requests_per_s": 30, "requests": {}}
     results["counted headwater"] = counted | {"slow_model_requests_per_life": 40}
     results["counted headwater_function"] = counted | {"slow_model_requests_per_life": 35}
+    results["counted headwater_loop"] = counted
 
     def run(side, name, **params):
         if side.endswith(":count_requests"):
@@ -128,7 +130,62 @@ def test_both_forms_of_a_peer_are_reported_and_each_target_has_a_figure(sides):
     assert (found["cpu_vs_dbos"], found["cpu_vs_dbos_lean"]) == (0.5, 0.8)
     assert found["slow_model_cpu_vs_dbos_lean"] == 1.5
     assert not report.unmeasured()
-    assert lives.left_out(["headwater", "dbos"]) == {"cpu_vs_restate"}
+
+
+@pytest.mark.parametrize(
+    ("missing", "fields"),
+    [
+        ("restate", {"cpu_vs_restate"}),
+        ("headwater_loop", {"loop_cpu_over_class", "loop_cpu_vs_dbos"}),
+        ("headwater", {*lives.TARGETS, *lives.AGAINST_TARGETS} - {"loop_cpu_vs_dbos"}),
+        ("dbos", {field for field in lives.TARGETS if "dbos" in field}),
+    ],
+)
+def test_a_target_is_left_out_with_an_engine_that_it_needs(missing, fields):
+    assert lives.left_out([name for name in lives._APPS if name != missing]) == fields
+
+
+@linux
+def test_a_loop_is_compared_with_the_class_and_with_the_peers_that_keep_state(sides):
+    sides["headwater"] = OURS | {"slow_model_cpu_ms": 60}
+    sides["headwater_loop"] = OURS | {"cpu_ms": 42, "slow_model_cpu_ms": 90}
+    sides["dbos"] = DBOS | {"slow_model_cpu_ms": 120, "lean": DBOS | {"slow_model_cpu_ms": 60}}
+    sides["restate"] = DBOS | {"cpu_ms": 21, "slow_model_cpu_ms": 30}
+    found = lives.run(quick=False).to_json()
+    expected = {
+        "loop_cpu_over_class": 1.05,
+        "loop_cpu_vs_dbos": 0.525,
+        "loop_cpu_vs_restate": 2,
+        "slow_model_loop_cpu_over_class": 1.5,
+        "loop_slow_model_cpu_vs_dbos": 0.75,
+        "loop_slow_model_cpu_vs_dbos_lean": 1.5,
+        "loop_slow_model_cpu_vs_restate": 3,
+    }
+    assert {field: found[field] for field in expected} == expected
+    assert found["targets"]["loop_cpu_over_class"]["met"]
+    assert not found["targets"]["loop_cpu_vs_dbos"]["met"]
+
+
+@linux
+def test_a_quick_run_counts_requests_only_once(sides):
+    assert list(lives.run(quick=True).details) == ["requests"]
+
+
+@pytest.mark.parametrize(
+    "kind", [lives_agents.FiveTurns, lives_loop.five_rounds, lives_loop.five_slow_rounds]
+)
+def test_a_loop_has_the_same_life_as_the_class(kind, monkeypatch):
+    async def call_model(agent_id, turn):
+        return reply_of(agent_id, turn)
+
+    for app in (lives_agents, lives_loop):
+        monkeypatch.setattr(app, "call_model", call_model)
+    replies = [reply_of("a", turn) for turn in range(TURNS)]
+    with Harness(kind) as harness:
+        harness.start("a", kind=kind, task={"text": "text", "turns": TURNS})
+        assert harness.state("a").messages == replies
+        harness.send("a", "yes", topic="user")
+        assert harness.result("a") == digest("text", replies, "yes")
 
 
 @linux
