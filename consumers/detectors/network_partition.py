@@ -233,7 +233,10 @@ class NetworkPartitionDetector:
             minority: self._isolated_since_s.get(minority, now_s) for minority in sides.minorities
         }
         for minority, since_s in self._isolated_since_s.items():
-            if now_s - since_s >= self._confirm_s:
+            # While Kafka is slow, a dead node counts as live, and could even be the majority.
+            heard = {name for name in live if live[name].read_s >= since_s + self._confirm_s / 2}
+            are_both_alive = bool(heard & minority and heard & sides.majority)
+            if now_s - since_s >= self._confirm_s and are_both_alive:
                 finding = self._finding(minority, sides.majority, others=live.keys() - minority)
                 if finding is not None:
                     yield finding

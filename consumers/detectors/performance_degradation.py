@@ -288,6 +288,9 @@ class PerformanceDegradationDetector:
             for agent in process.busy.values()
             if agent.kind == kind and agent.state is AgentMode.RUNNING
         ]
+        if len(running) < _LEAST_STEPS:
+            # So few long calls say nothing about their node, and each has a deadline.
+            running = [each for each in running if not 0 < each.step_started_at < start.at_ms]
         if not running:
             return
         window_s = (end.at_ms - start.at_ms) / 1000

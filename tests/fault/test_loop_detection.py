@@ -142,7 +142,6 @@ def test_only_the_hung_loops_time_out_and_nothing_else_fails(evidence):
     }
 
 
-@pytest.mark.xfail(reason="a call within its deadline counts as a fall of its kind's pace")
 def test_a_long_call_is_no_degradation_of_its_node(evidence):
     degradations = evidence.sight.seen(FailureType.PERFORMANCE_DEGRADATION)
     assert not [each.description for each in degradations]

@@ -188,6 +188,17 @@ def test_a_partition_does_not_end_because_its_node_was_restarted() -> None:
     assert again.failure_id == finding.failure_id
 
 
+@pytest.mark.parametrize(("dead", "survivor"), ["ab", "ba"])
+def test_a_dead_node_is_on_no_side_while_slow_canaries_hide_its_silence(dead, survivor):
+    processes, detector = partitioned(**{dead: {survivor: True}, survivor: {dead: False}})
+    for each in processes.values():
+        each.first_s = -10.0
+    detector._silent_s = lambda *_: 0.0
+    for now_s in (0.0, 0.5, 1.0, 2.0):
+        processes[survivor].read_s = now_s
+        assert list(detector.findings(now_s)) == []
+
+
 def test_a_silent_node_is_not_a_partition() -> None:
     processes, detector = partitioned(a={"b": True, "c": False}, b={"a": True, "c": False}, c={})
     for now_s in (0.0, 0.5, 1.0, 2.0):
@@ -465,6 +476,19 @@ def steps_in_windows(
 
 
 _SENT: list[int] = []
+
+
+@pytest.mark.parametrize(("count", "expected"), [(1, []), (5, ["steps_per_s:K"])])
+def test_a_long_call_is_a_degradation_only_if_many_agents_are_in_one(count, expected):
+    processes = {}
+    detector = PerformanceDegradationDetector(processes)
+    for window in range(1, 40):
+        done = min(window, 30)
+        agents = [agent(f"a{n}", step_started_at=2000 * done - 1) for n in range(count)]
+        kinds = [kind(steps=20 * count * done)]
+        processes["n"] = process(agents=agents, kinds=kinds, sent_at=2000 * window)
+        detector.take(processes["n"])
+    assert [each.subject for each in detector.findings(0.0)] == expected
 
 
 def test_slower_steps_and_fewer_steps_are_a_degradation() -> None:
