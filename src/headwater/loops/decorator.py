@@ -109,7 +109,7 @@ def loop(body: Any = None, /, **options: Any) -> Any:
       they can make no change and no effect.
     - A stop, cancellation or drain abandons a loop that has not ended within its node's grace time.
       A command waits at least 5 s for that, and at most 20 s. A pause lets the call finish.
-    - Effects that come before the next change are still made, also after a cancellation.
+    - Effects that come before the next change are still made, except after a cancellation.
     - Another thread or task of the loop is held after its own change, and the loop is abandoned
       after the grace time. Make parallel calls effects, or their results are lost when the body
       ends. A thread pool then still runs its queued calls, unless they are effects.

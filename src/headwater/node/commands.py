@@ -363,8 +363,12 @@ class CommandExecutor:
             for outcome in host.life.context.batcher.together(releasing(s, until_s) for s in slots):
                 reply.add(outcome.result())
 
+        named = self._slots(command, reply)
+        if "unless_cancelled" in command.arguments:  # only a cancellation sends this argument
+            for its_run in filter(None, (slot.run for slot in named)):
+                its_run.is_cancelled = True
         # All are held first, or each would hand its place or its thread to the next.
-        for slots in self._interruptible(command, reply, self._slots(command, reply), grace_s):
+        for slots in self._interruptible(command, reply, named, grace_s):
             with host.hold_all(slots, 0.0):
                 release_all(slots)
 

@@ -70,6 +70,10 @@ log = logging.getLogger("headwater.node")
 RECLAIM_TIMEOUT_S = 100.0
 _STOP_GRACE_S = 5.0
 _LONGEST_LOOP_GRACE_S = 20.0  # within the time for which a command's caller waits by default
+_LOOP_ABANDONED = (
+    "agent %s: its loop is abandoned, so the result of a call in progress is lost. For slow "
+    "calls, raise the node's --grace"
+)
 _DRAINING = f"the node accepts no agents: it is {NodeMode.DRAINING.value}"
 
 
@@ -475,6 +479,8 @@ class AgentHost:
             return
         with self.hold(slot, grace_s) as ended:
             if not ended:
+                if slot.kind.is_loop and slot.stepping:
+                    log.warning(_LOOP_ABANDONED, slot.agent_id)
                 self.abandon(slot, SessionClosed(f"agent {slot.agent_id!r} was released"))
             # A drain waits for the reclaimer: no thread would be left to release the agent.
             if slot.run is None and slot.claiming and not (self.draining and slot.was_claimed):

@@ -184,7 +184,9 @@ def test_a_call_in_progress_is_stored_before_the_loop_ends(hw, model, name, is_a
     assert model.calls == [0, 1, 2]
 
 
-def test_a_call_that_outlasts_the_grace_time_is_abandoned_and_its_thread_ends(hw, model, name):
+def test_a_call_that_outlasts_the_grace_time_is_abandoned_and_its_thread_ends(
+    hw, model, name, caplog
+):
     ended = threading.Event()
 
     @headwater.loop(kind=name)
@@ -203,10 +205,31 @@ def test_a_call_that_outlasts_the_grace_time_is_abandoned_and_its_thread_ends(hw
         hw.start(name, kind=stubborn)
         model.await_calls(1)
         hw.stop(name)
-        assert hw.status(name) == "stopped"
+        assert hw.status(name) == "stopped" and "raise the node's --grace" in caplog.text
         model.replies.release(10)
         assert ended.wait(PATIENCE)
     assert (hw.get(name).state.messages, model.calls) == ([], [0])
+
+
+@pytest.mark.parametrize(("act", "emails"), [("cancel", []), ("stop", ["note 0"])])
+def test_only_a_cancellation_bars_the_effects_before_the_next_change(hw, model, name, act, emails):
+    sent = []
+
+    @headwater.loop(kind=name)
+    def mailer(agent):
+        note = model(0)
+        with agent.effect("email", key="email") as effect:
+            effect.run(lambda: sent.append(note))
+        with agent.change() as state:
+            state.step += 1
+
+    with node(hw, mailer, grace_s=PATIENCE) as running:
+        hw.start(name, kind=mailer)
+        model.await_calls(1)
+        with meanwhile(lambda: getattr(hw, act)(name)):
+            until(lambda: running.host.slots[name].held, "the node has the command")
+            model.replies.release()
+    assert (sent, hw.status(name)) == (emails, "cancelled" if act == "cancel" else "stopped")
 
 
 def test_an_interrupted_loop_changes_nothing_more_whatever_it_catches(hw, model, name):

@@ -118,3 +118,10 @@ def test_a_client_of_a_harness_reports_in_async_code(harness):
     assert asyncio.run(hw.clear_failure("s-1", "cost"))
     (failure,) = harness.failures
     assert (failure.failure_id, failure.context["strategy"]) == (failure_id, "stop")
+
+
+def test_a_step_that_returns_no_dict_gets_a_clear_error():
+    with Harness(Watched) as harness:
+        strategy = Scripted(lambda context: context.step("count", lambda _: 7))
+        with pytest.raises(TypeError, match="'count' has run, but must return a dict or None"):
+            harness.recover(strategy, stuck(harness))

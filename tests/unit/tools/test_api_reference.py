@@ -46,9 +46,9 @@ def test_an_error_that_the_tree_lacks_fails_the_check(page, monkeypatch):
     assert api_reference.main(["--check"], page).endswith(": Fenced")
 
 
-def test_functions_come_first_and_calls_stand_under_their_task(page):
+def test_loops_and_functions_come_first_and_calls_stand_under_their_task(page):
     tasks = dict(each.split("\n", 1) for each in page.read_text().split("\n## ")[1:])
-    assert next(iter(tasks)) == "Write a function"
+    assert list(tasks)[:2] == ["Write a loop", "Write a function"]
     assert re.search(r"\n`host\(\*kinds, [^`]*sleep_after='10m'", tasks["Run a node"])
     assert "### `hw.send`" in tasks["Send messages"]
     assert re.search(r"- `headwater.Message`: .* `payload`", tasks["Send messages"])

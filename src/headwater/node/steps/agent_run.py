@@ -33,7 +33,8 @@ class AgentRun:
 
     __slots__ = (
         "__weakref__", "_agent", "_decided_for", "_make", "check", "control", "cycle", "handle",
-        "interrupted", "is_built_in", "is_deciding", "place", "session", "task", "timer", "waits",
+        "interrupted", "is_built_in", "is_cancelled", "is_deciding", "place", "session", "task",
+        "timer", "waits",
     )  # fmt: skip
 
     def __init__(
@@ -48,6 +49,8 @@ class AgentRun:
         self.control = SessionControl(session)
         self.handle = handle
         self.interrupted = self.is_built_in = False
+        self.is_cancelled = False
+        """Whether a cancellation has asked the node to release the agent."""
         self.is_deciding = False
         """Whether a clean-up, or the agent's end, waits for its effects to be decided."""
         self._decided_for: bool | None = None

@@ -430,6 +430,11 @@ class AgentSlot:
             is_idle = self.held or self.paused or self.read_only
             return bool(is_idle or self._checks.bars_step(self, run))
 
+    def bars_effects(self, run: AgentRun) -> bool:
+        """Whether a loop may begin no further effect, since it or its family is being cancelled."""
+        with self._lock:
+            return run.is_cancelled or self._checks.bars_step(self, run)
+
     def count_step(self, run: AgentRun) -> float | None:
         """After :meth:`note_progress`: a loop has raised ``state.step``. Returns as
         :meth:`end_step` does.

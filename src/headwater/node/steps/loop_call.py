@@ -7,6 +7,7 @@ The node *asks* a loop to end for a stop, a pause, a cancellation or a move. A *
 end of a change that is not weak, and is outside of any effect's call. The work before it is stored,
 so an interruption there repeats nothing. A loop may have no such point. After the grace time, it
 therefore also ends before an effect, after a change of nothing, and after a weak rise of its step.
+A cancelled loop ends before an effect at once.
 """
 
 from __future__ import annotations
@@ -130,7 +131,7 @@ class LoopCall:
 
     def pauses_before_effect(self) -> Iterator[float]:
         """See `LoopHooks`."""
-        if self._is_asked() and self._is_late():
+        if self._is_asked() and (self._slot.bars_effects(self._run) or self._is_late()):
             yield from self._stop()
 
     @contextmanager
