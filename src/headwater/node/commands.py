@@ -364,9 +364,7 @@ class CommandExecutor:
                 reply.add(outcome.result())
 
         named = self._slots(command, reply)
-        if "unless_cancelled" in command.arguments:  # only a cancellation sends this argument
-            for its_run in filter(None, (slot.run for slot in named)):
-                its_run.is_cancelled = True
+        _note_cancellation(command, named)
         # All are held first, or each would hand its place or its thread to the next.
         for slots in self._interruptible(command, reply, named, grace_s):
             with host.hold_all(slots, 0.0):
@@ -600,6 +598,13 @@ class CommandExecutor:
         except Unprovable as error:
             return absent(agent_id, clean_text(str(error)))
         return AgentResult(agent_id=agent_id, ok=True, version=version)
+
+
+def _note_cancellation(stop: Command, slots: Iterable[AgentSlot]) -> None:
+    """Mark the runs of a STOP that comes from a cancellation, which alone sends this argument."""
+    if "unless_cancelled" in stop.arguments:
+        for run in filter(None, (slot.run for slot in slots)):
+            run.is_cancelled = True
 
 
 def owned_hash(
