@@ -14,8 +14,10 @@ from headwater import Client, ResultTimeout
 from headwater.log.checkpoints import Checkpoint
 
 EXEMPT = {
+    "clear_failure": "reads a partition of `recovery`, so the number of failures decides",
     "derive": "sends no request",
     "predict_fleet": "reads the whole index, so the number of agents decides",
+    "report_failure": "reads a partition of `recovery`, as `clear_failure` does",
 }
 """The client's public methods that have no row."""
 _FIRST_OLD = 10

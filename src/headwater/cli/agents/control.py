@@ -320,7 +320,6 @@ def wake(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
     node takes its step when it has one.
     """
     import headwater
-    from headwater.cli.agents.refusals import with_programs
 
     if bool(agent_ids) == (kind is not None):
         raise click.UsageError("pass either ids or --kind")
@@ -333,8 +332,6 @@ def wake(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
             _check_kind(client, kind)
         for agent_id in woken:
             audit_request(client, "wake", agent_id, options["reason"])
-    for refusal in with_programs(client.config, woken if agent_ids else ()).values():
-        say(f"The wake is stored for later: {refusal}")
     if options["as_json"]:
         emit_json([{"agent_id": agent_id} for agent_id in woken])
     else:
