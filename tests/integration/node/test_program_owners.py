@@ -185,7 +185,8 @@ def test_commands_that_need_a_node_name_the_program(config, hw, program, before)
         # The wake of a hosted agent is stored for its node.
         for words in (("locate", name), ("wake", name, "--yes")):
             done = run(config, *words)
-            assert refusal(name) in " ".join(done.output.split())
+            is_stored = is_hosted and words[0] == "wake"
+            assert ("woke 1 agent" if is_stored else refusal(name)) in " ".join(done.output.split())
             assert (done.exit_code == 0) == is_hosted
         for words in commands:
             done = run(config, *words, "--yes")
