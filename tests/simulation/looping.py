@@ -369,6 +369,9 @@ class LoopWorld(ProgramWorld):
             return
         blamed = set()
         for call in wasted:
+            is_last = call is self._calls[name][-1] and name in self._cancelled
+            if is_last and not self._orders[name, call.page]:
+                continue  # a cancelled loop ends before its order, and so stores no reply
             if not (causes := self._faults_around(call) - blamed):
                 raise BrokenPromise(f"the call {call.reply} was wasted without a fault of its own")
             blamed.add(min(causes))
