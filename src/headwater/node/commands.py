@@ -408,17 +408,12 @@ class CommandExecutor:
 
     def _pause(self, command: Command, reply: ReplyStream) -> None:
         for slot in self._set_paused(command, reply, paused=True):
-            if slot.gone:  # its next node may not know of the pause
-                reply.add(absent(slot.agent_id))
-            elif slot.is_owned:
-                reply.add(done(slot))
-            else:
-                error = "this node may have lost it, so the pause may not count; try again"
-                reply.add(failed(slot.agent_id, error, slot))
+            reply.add(_status_result(slot, "pause"))
 
     def _resume(self, command: Command, reply: ReplyStream) -> None:
         for slot in self._set_paused(command, reply, paused=False):
-            reply.add(done(slot))
+            has_run_to_its_end = slot.ending is not None
+            reply.add(done(slot) if has_run_to_its_end else _status_result(slot, "resume"))
 
     def _set_paused(self, command: Command, reply: ReplyStream, *, paused: bool) -> list[AgentSlot]:
         """Returns the agents once Kafka has their status, since the caller's next command may go to
@@ -598,6 +593,18 @@ class CommandExecutor:
         except Unprovable as error:
             return absent(agent_id, clean_text(str(error)))
         return AgentResult(agent_id=agent_id, ok=True, version=version)
+
+
+def _status_result(slot: AgentSlot, act: str) -> AgentResult:
+    """The result of a pause or resume that Kafka has confirmed. It counts only if the agent is
+    still here, since its next node may have read the route before.
+    """
+    if slot.gone:
+        return absent(slot.agent_id)
+    if not slot.is_owned:
+        error = f"this node may have lost it, so the {act} may not count; try again"
+        return failed(slot.agent_id, error, slot)
+    return done(slot)
 
 
 def _note_cancellation(stop: Command, slots: Iterable[AgentSlot]) -> None:

@@ -382,6 +382,41 @@ def test_a_repeated_start_keeps_the_pause_of_an_agent_whose_node_has_left(
         rig.await_situations({cell.name: S.WAITING})
 
 
+def test_a_resume_is_not_acknowledged_if_the_agent_moves_before_kafka_has_its_route(
+    headwater_kafka, tmp_path, monkeypatch
+):
+    cell, delayed, has_moved = Cell(S.PAUSED, "pause"), [], threading.Event()
+    with Rig(headwater_kafka, tmp_path, [cell]) as rig:
+        rig.arrange()
+        rig.start_main_node("n2")
+        control = rig.enter_context(closing(CommandClient(rig.config, "operator")))
+        outbox = rig.node.outbox
+        dispatch, confirm = outbox._dispatch, outbox.confirm
+
+        def delay_status(topic, key, send):
+            if key != cell.name:
+                return dispatch(topic, key, send)
+            delayed.append((topic, key, send))
+            return None
+
+        def confirm_after_move(_reports):
+            assert has_moved.wait(PATIENCE_S)
+            return confirm([dispatch(*each) for each in delayed])
+
+        monkeypatch.setattr(outbox, "_dispatch", delay_status)
+        monkeypatch.setattr(outbox, "confirm", confirm_after_move)
+        eventually(lambda: rig.node.fleet.peer("n2"), PATIENCE_S, "n1 knows of n2")
+        resume = control.command("n1", CommandKind.RESUME, [(cell.name, "")])
+        answer = rig.pool.submit(control.ask, [resume], PATIENCE_S)
+        eventually(lambda: delayed, PATIENCE_S, "n1 resumes it")
+        (moved,) = rig.node.handover.move_to("n2", [rig.node.host.slots[cell.name]], 0.0, None)
+        has_moved.set()
+
+        assert moved.ok
+        (outcome,) = answer.result().outcomes
+        assert outcome.detail.get("absent"), "the caller must repeat it on the next node"
+
+
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_each_command_does_its_job_in_each_situation(headwater_kafka, tmp_path):
