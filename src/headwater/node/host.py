@@ -411,6 +411,9 @@ class AgentHost:
         slot = its_slot()
         if slot is None or (run := slot.run) is None or run.session is not session:
             raise SessionClosed(f"agent {session.agent_id!r} was stopped before its step")
+        return self._loop_call_of(slot, run)
+
+    def _loop_call_of(self, slot: AgentSlot, run: AgentRun) -> LoopCall:
         return LoopCall(self, slot, run)
 
     def _claim_failed(self, slot: AgentSlot, error: HeadwaterError, *, again: bool) -> ClaimResult:
