@@ -179,7 +179,7 @@ def _early_id(failure: FailureEvent, offset: int) -> str:
 
 
 def _problem_of(failure: FailureEvent) -> _Problem:
-    """What a failure shares with those that wait while it is escalated. Users' detectors are
+    """While a failure is escalated, other failures of the same problem wait. Users' detectors are
     independent of each other, so each subject of a report is a problem of its own.
     """
     return failure.component, failure.type, failure.subject if is_report(failure) else ""

@@ -253,7 +253,7 @@ class RecoveryRun:
     def _is_retry_needless(self, result: StrategyResult) -> bool:
         """Whether a failed attempt would be repeated, but the failure has cleared meanwhile. The
         strategy can insist on the retry with ``must_finish`` or ``healing``. A report that was
-        cleared is never escalated, even if the strategy has given up.
+        cleared is never escalated, even if the strategy asks for no retry.
         """
         is_final = not result.again and not is_report(self.context.failure)
         if not self.context.cleared or is_final:

@@ -49,14 +49,14 @@ def follow(
     routes: Mapping[str, Route],
     timeout_s: float,
     wake: Callable[[list[str]], bool] = lambda _: False,
-    are_with_programs: Callable[[tuple[str, ...]], bool] = lambda _: False,
+    do_programs_own: Callable[[tuple[str, ...]], bool] = lambda _: False,
 ) -> list[CommandResult]:
     """Wait for the replies to commands that were ``sent`` by the agents' ``routes``, and send them
     again for agents that move meanwhile. Returns one result for each agent.
 
     ``wake`` is given the agents that left their nodes first and have no route, as when they fell
-    asleep. It returns whether a node will claim any of them. The wait also ends if all agents
-    that their nodes lack ``are_with_programs``.
+    asleep. It returns whether a node will claim any of them. ``do_programs_own`` says
+    whether programs own all the agents that the nodes lack; if so, the wait ends.
     """
     pursuit, deadline = CommandPursuit(sent, routes), time.monotonic() + timeout_s
     late_s = time.monotonic() + round_trips_of(config).patience_s(_REPLY_S, _REPLY_TRIPS)
@@ -70,7 +70,7 @@ def follow(
             if time.monotonic() < late_s and not any(each.answered for each in missed):
                 continue
             names = [each.agent_id for each in missed if each.agent_id]
-            if all(each.answered for each in missed) and are_with_programs(tuple(names)):
+            if all(each.answered for each in missed) and do_programs_own(tuple(names)):
                 return pursuit.outcome()
             try:
                 for name, route in zip(names, directory.routes(names), strict=True):

@@ -102,7 +102,7 @@ def loop(body: Any = None, /, **options: Any) -> Any:
     ``deadline`` (10 minutes) counts from the last change, and not during ``wait_for_message``.
     ``max_attempts`` counts from the last rise of ``state.step``, and metrics count each rise as a
     step. ``decide_effects`` is a function like that method, without ``self``. Annotations work as
-    for :func:`function`. The result's attribute ``body`` is your function.
+    for :func:`function`. The kind's attribute ``body`` is your function.
 
     Notes:
     - The loop is ended by a ``BaseException``. Its ``finally`` blocks run, but as after a crash,

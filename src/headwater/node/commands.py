@@ -163,7 +163,9 @@ class CommandExecutor:
     def _after_calls(
         self, command: Command, reply: ReplyStream, until_s: float, slots: list[AgentSlot]
     ) -> Iterator[list[AgentSlot]]:
-        """A recovery gets an agent that is in a call when that has ended, or never."""
+        """For a recovery: yields each agent once its call has ended. One that is still in a call at
+        ``until_s`` gets an error.
+        """
 
         def is_spared(slot: AgentSlot) -> bool:
             return is_in_call(slot) and suspended_clock() < until_s

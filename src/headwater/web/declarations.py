@@ -190,7 +190,9 @@ class Exposed:
         graph = next((each for each in cls.__mro__ if each.__name__ == "HostedGraph"), None)
         if graph is None:
             if self.answers and not _is_function(cls):
-                raise ConfigError(f"{self.name} is no function, and asks no questions; use topics=")
+                raise ConfigError(
+                    f"{self.name} is not a function, so it asks no questions; use topics="
+                )
             return
         self.is_graph = True
         unread = self.topics.keys() - ({"input"} if cls.follow_up else set())

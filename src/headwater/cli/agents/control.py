@@ -489,9 +489,9 @@ def _hosted(agent_ids: AgentIds) -> tuple[Config, dict[str, Route]]:
 
 
 def _refuse_programs(config: Config, agent_ids: Sequence[str], error: type[HeadwaterError]) -> None:
-    from headwater.cli.agents.refusals import with_programs
+    from headwater.cli.agents.refusals import read_program_refusals
 
-    if refusals := with_programs(config, agent_ids):
+    if refusals := read_program_refusals(config, agent_ids):
         raise error(refusals[min(refusals)])
 
 
@@ -577,13 +577,13 @@ def _ask(
     *,
     follows: bool,
 ) -> list[CommandResult]:
-    from headwater.cli.agents.refusals import with_programs
+    from headwater.cli.agents.refusals import read_program_refusals
     from headwater.fleet.command_redirects import follow
     from headwater.fleet.commands import CommandClient
 
-    refusals = cache(partial(with_programs, config))
+    refusals = cache(partial(read_program_refusals, config))
 
-    def are_with_programs(agent_ids: tuple[str, ...]) -> bool:
+    def do_programs_own(agent_ids: tuple[str, ...]) -> bool:
         return 0 < len(agent_ids) == len(refusals(agent_ids))
 
     with contextlib.closing(CommandClient(config, user(config))) as control:
@@ -594,7 +594,7 @@ def _ask(
         control.send(*commands)
         if follows:
             wake = partial(_wake, config)
-            results = follow(config, control, commands, routes, seconds, wake, are_with_programs)
+            results = follow(config, control, commands, routes, seconds, wake, do_programs_own)
         else:
             results = control.wait(commands, seconds).outcomes
     absent = tuple(r.agent_id for r in results if r.agent_id and r.detail.get("absent"))

@@ -62,7 +62,7 @@ def _why_not(life: LifeEntry, route: Route, *, force: bool, is_kept: bool) -> st
     return ""
 
 
-def with_programs(config: Config, agent_ids: Sequence[str]) -> dict[str, str]:
+def read_program_refusals(config: Config, agent_ids: Sequence[str]) -> dict[str, str]:
     """:func:`program_refusals` for agents that were not read yet."""
     if not agent_ids:
         return {}

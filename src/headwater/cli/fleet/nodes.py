@@ -222,14 +222,14 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
     node. A finished agent is DONE, FAILED or CANCELLED; --json and --follow print its route, which
     is DONE for all three.
     """
-    from headwater.cli.agents.refusals import with_programs
+    from headwater.cli.agents.refusals import read_program_refusals
     from headwater.fleet.routes.table import follow_routes
 
     with connected() as client:
         try:
             route = client.locate(agent_id)
         except AgentNotFound:
-            if not with_programs(client.config, [agent_id]):
+            if not read_program_refusals(client.config, [agent_id]):
                 fleet_config()  # its error says more, if no node has ever run
             raise
         if not follow:

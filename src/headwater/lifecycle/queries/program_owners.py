@@ -21,7 +21,7 @@ def program_refusal(statuses: StatusReader, head: Head) -> str:
     heartbeats cannot be read: the caller then reports what it knows without them.
     """
     with suppress(AuthenticationFailed, Unavailable):
-        if statuses.is_with_program(head):
+        if statuses.is_owned_by_program(head):
             return (
                 f"agent {head.agent_id!r} is owned by the program {head.node_id!r}, not by a node; "
                 "end that program, or change it to run the agent with `headwater.host`"

@@ -159,7 +159,7 @@ class StatusReader:
         found = self._situation(head, life, route, owner)
         return self._or_queued(found, route, self._live, self.places), report
 
-    def is_with_program(self, head: Head) -> bool:
+    def is_owned_by_program(self, head: Head) -> bool:
         """Whether a live process owns the agent that is not a node."""
         return is_program(self._owner(head, self._live))
 

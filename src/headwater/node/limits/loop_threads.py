@@ -31,7 +31,7 @@ def _runs(slot: AgentSlot) -> bool:
 def release_surplus_loops(host: AgentHost, stop: threading.Event) -> None:
     """Release the loops that get no thread, until the event is set."""
     while not stop.wait(_CHECK_S):
-        if host.mode is NodeMode.RUNNING and host.thread_steps.has_most_loops:
+        if host.mode is NodeMode.RUNNING and host.thread_steps.is_at_loop_limit:
             slots = [each for each in list(host.slots.values()) if each.kind.is_plain_loop]
             surplus = [each for each in slots if each.lacks_thread and not each.waiting]
             make_pending(host, surplus[:_AT_ONCE], lambda _: host.now_ms())

@@ -43,7 +43,7 @@ _THREADS_OF_RUN = _OWN_THREADS = 32
 _MOST_WAITING = 2000
 """While so many threads wait in steps, their kinds begin no further step."""
 MOST_LOOPS = 1000
-"""So many plain loops run at once. Their threads do not count towards the limit of steps."""
+"""The most plain loops that run at once. Their threads do not count towards the limit of steps."""
 _RUN: ContextVar[AgentRun | None] = ContextVar("headwater_run", default=None)
 
 OnStepEnd = Callable[[AgentSlot, AgentRun, Any, BaseException | None], bool]
@@ -418,7 +418,7 @@ class ThreadStepDriver:
         return len(self._stuck)
 
     @property
-    def has_most_loops(self) -> bool:
+    def is_at_loop_limit(self) -> bool:
         """Whether no further loop may begin."""
         return len(self._loops) >= MOST_LOOPS
 
@@ -466,7 +466,7 @@ class ThreadStepDriver:
         # A loop gives its place in the pool away for its whole step, and not only for its waits.
         waits = StepWaits(run.session, contextlib.nullcontext if is_loop else spare_thread)
         with self._lock:
-            wait_s = slot.begin_step(run, has_thread=not (is_loop and self.has_most_loops))
+            wait_s = slot.begin_step(run, has_thread=not (is_loop and self.is_at_loop_limit))
             if wait_s == 0:  # else another thread may be in a step of this run
                 run.task, run.waits = threading.current_thread(), waits
                 if is_loop:

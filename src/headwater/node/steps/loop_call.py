@@ -230,8 +230,8 @@ class LoopCall:
             return await self._control.inbox.wait_async(is_over, timeout_s)
 
     def _idles(self, timeout_s: float) -> bool:
-        """Whether the caller's wait makes the loop idle. That of another task does not, since the
-        body itself may hang. Nor does a poll, which may precede the change that stores a result.
+        """Whether the caller's wait makes the loop idle. Another task's wait does not, since the
+        body itself may hang. A poll does not, since the body may have a result to store after it.
         """
         return timeout_s > 0 and current_caller() is self._main
 

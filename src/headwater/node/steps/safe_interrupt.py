@@ -94,8 +94,8 @@ def _as_ready(
     wait_until: Callable[[Callable[[], bool]], object],
     is_spared: Callable[[AgentSlot], bool],
 ) -> Iterator[list[AgentSlot]]:
-    """The agents, as they are no longer spared. Each is in its ``block`` from now until the caller
-    asks for the next ones.
+    """Yields the agents in batches, each once ``is_spared`` is false for it. An agent is in its
+    ``block`` from now until the caller asks for the batch after its own.
     """
     bars: dict[AgentSlot, ExitStack] = {}
     try:

@@ -106,7 +106,6 @@ class Limit:
     - Prefer ``asyncio.TaskGroup`` for parallel calls in a step. When one call raises,
       ``asyncio.gather`` leaves the others running.
     - Each ``key`` has its own permits, rate and pause.
-    - An agent without the label of ``max_running_per_label`` is limited only by ``max_running``.
     """
 
     def __init__(

@@ -241,7 +241,7 @@ def releasing[AnySession: (Session, UnclaimedSession, Session | UnclaimedSession
 
 
 @contextmanager
-def warning_if_unfinished(session: Session | UnclaimedSession) -> Iterator[None]:
+def warn_if_block_raises(session: Session | UnclaimedSession) -> Iterator[None]:
     """Log that no node continues an agent with a kind, if its program's block raises. The program
     may catch the exception and open the agent again, so only its death moves the agent.
     """

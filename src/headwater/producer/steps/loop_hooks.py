@@ -11,8 +11,8 @@ from headwater.config.levels import Level
 
 
 class LoopInterrupted(BaseException):
-    """Ends a loop's body, which is called again with the stored state. It is no ``Exception``, so
-    that the loop's own error handling cannot keep it running.
+    """Ends a loop's body, which is called again with the stored state. It is not an ``Exception``,
+    so the loop's own error handling cannot keep it running.
     """
 
 
