@@ -153,6 +153,7 @@ class LoopWorld(ProgramWorld):
         """By agent and page."""
         self._voided: set[tuple[str, int]] = set()
         """The agents and epochs whose orders the shop drops."""
+        self._started: set[str] = set()
         self._approved: set[str] = set()
         self._cancelled: set[str] = set()
         self._halted: dict[str, tuple[str, set[int]]] = {}
@@ -243,6 +244,8 @@ class LoopWorld(ProgramWorld):
         approval_s = self.sim.now + rng.uniform(0.2, 1.2) * self.scenario.length_s
         with self._connect() as hw:
             persist(self, partial(hw.start, name, kind=kind, task=self._tasks[name]))
+            self._started.add(name)
+            self._say(f"has started {name}")
             while not self.is_calm and name not in self._cancelled:
                 self.sim.sleep(rng.uniform(0.3, 3))
                 if self.sim.now > approval_s and name not in self._approved:
@@ -323,12 +326,12 @@ class LoopWorld(ProgramWorld):
 
     def _await_ends(self, hw, kinds):
         deadline_s = self.sim.now + PATIENCE_S
-        left = dict.fromkeys(kinds, "")
+        left = dict.fromkeys(kinds, "not started")
         while left:
             if self.sim.now > deadline_s:
                 raise BrokenPromise(f"these loops do not finish: {left}")
             self.sim.sleep(1)
-            for name in list(left):
+            for name in sorted(self._started.intersection(left)):
                 left[name] = status = str(persist(self, partial(hw.status, name)))
                 if status in ("done", "cancelled", "failed"):
                     del left[name]
