@@ -417,6 +417,25 @@ def test_a_resume_is_not_acknowledged_if_the_agent_moves_before_kafka_has_its_ro
         assert outcome.detail.get("absent"), "the caller must repeat it on the next node"
 
 
+def test_a_node_that_reads_routes_late_keeps_only_a_pause_that_still_holds(
+    headwater_kafka, tmp_path, monkeypatch
+):
+    cell = Cell(S.PAUSED, "pause")
+    with Rig(headwater_kafka, tmp_path, [cell]) as rig:
+        rig.arrange()
+        host, paused = rig.node.host, rig.hw.locate(cell.name)
+        monkeypatch.setattr(host.routes, "known", lambda _: paused)
+
+        def is_paused_after_claim():
+            host.release(host.slots[cell.name], 0.0, None, "")
+            rig.node.orphans.claim([paused], "it was orphaned")
+            return host.slots[cell.name].paused
+
+        assert is_paused_after_claim()
+        rig.cli("resume", cell.name)
+        assert not is_paused_after_claim()
+
+
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_each_command_does_its_job_in_each_situation(headwater_kafka, tmp_path):

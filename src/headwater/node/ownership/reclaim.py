@@ -31,17 +31,15 @@ from dataclasses import dataclass
 from operator import attrgetter
 from types import MappingProxyType
 
-from msgspec.structs import replace
-
 from headwater.concurrency.locks import SafeEvent
 from headwater.diagnostics.text import Content
 from headwater.errors import HeadwaterError
-from headwater.fleet.records import NodeMode, Route, RouteStatus
+from headwater.fleet.records import NodeMode, Route
 from headwater.kafka.health.round_trips import round_trips_of
 from headwater.log.fold import Head
 from headwater.node.fleet_follower import FleetFollower
 from headwater.node.host import RECLAIM_TIMEOUT_S, AgentHost
-from headwater.node.ownership.claim_rule import RouteAction, route_action
+from headwater.node.ownership.claim_rule import Pauses, RouteAction, route_action
 from headwater.node.steps.agent_slot import AgentSlot
 from headwater.producer.ownership.claim import CLAIM_TRIPS
 from headwater.recovery import Recovered
@@ -192,10 +190,9 @@ class OrphanClaimer:
         route = self._fleet.route(slot.agent_id)
         ours = route is not None and route.node_id == self._node_id and route.needs_node
         if route is not None and ours and not self._head_of(slot.agent_id).owned:
-            if slot.paused:  # the node may not have read that route yet
-                why = {"reason": slot.pause_reason, "cause": slot.pause_cause}
-                route = replace(route, status=RouteStatus.PAUSED, **why)
-            self.claim([route], "it was orphaned", RECLAIM_TIMEOUT_S)
+            # The node may not have read the route with its own pause yet.
+            paused = {slot.agent_id: (slot.pause_reason, slot.pause_cause)} if slot.paused else {}
+            self.claim([route], "it was orphaned", RECLAIM_TIMEOUT_S, paused)
 
     def _head_of(self, agent_id: str) -> Head:
         return self._host.life.recovery.recover_or_empty(agent_id).head
@@ -213,9 +210,15 @@ class OrphanClaimer:
             return False
         return not head.deleted
 
-    def claim(self, routes: Iterable[Route], reason: str, timeout_s: float = _START_S) -> None:
+    def claim(
+        self,
+        routes: Iterable[Route],
+        reason: str,
+        timeout_s: float = _START_S,
+        paused: Pauses = MappingProxyType({}),
+    ) -> None:
         """See :func:`claim_routed`. The agents that another process owns are followed."""
-        for agent_id in claim_routed(self._host, routes, reason, timeout_s):
+        for agent_id in claim_routed(self._host, routes, reason, timeout_s, paused=paused):
             self.follow(agent_id, 0)
 
     # Agents that other processes own.
@@ -274,19 +277,19 @@ def claim_routed(
     reason: str,
     timeout_s: float,
     young: Mapping[str, Recovered] = MappingProxyType({}),
+    paused: Pauses = MappingProxyType({}),
 ) -> list[str]:
-    """Claim agents by their routes; a paused one stays paused. ``young`` is as in
-    :meth:`AgentHost.claim`. Returns the agents that another process owns.
+    """Claim agents by their routes. These may be outdated, so a route's pause is read after the
+    claim. ``young`` and ``paused`` are as in :meth:`AgentHost.claim`. Returns the agents that
+    another process owns.
     """
-    wanted, paused = {}, {}
+    wanted = {}
     lacking: defaultdict[str, list[str]] = defaultdict(list)
     for route in routes:
         if (kind := host.kinds_by_name.get(route.kind)) is None:
             lacking[route.kind].append(route.agent_id)
         elif route_action(route, kind) is not RouteAction.IGNORE:
             wanted[route.agent_id] = kind
-            if route.status is RouteStatus.PAUSED:
-                paused[route.agent_id] = route.reason, route.cause
     for name, agent_ids in lacking.items():
         log.warning(
             "%d agents are not run, because this node lacks their kind %r: %s; add its class, "

@@ -112,8 +112,8 @@ class RouteChecks:
         return ""
 
     def _adopt_status(self, slot: AgentSlot, route: Route) -> None:
-        """An agent may have been paused while its claim waited. The known route may lack a resume,
-        so such a pause is read again.
+        """Pause an agent if its route says so after the claim. The known route may lack a resume or
+        a start, so its pause is read again.
         """
         if _is_paused(route) and not slot.paused:
             route = self._life.directory.route(slot.agent_id) or route

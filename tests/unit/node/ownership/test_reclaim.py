@@ -143,7 +143,7 @@ def test_at_start_a_node_claims_the_agents_of_its_previous_process() -> None:
     stage.suspects = {"d"}
     stage.orphans.claim_at_start(threading.Event())
     assert stage.claimed == ["a", "b"]
-    assert stage.paused == {"b"}
+    assert stage.paused == set()  # the pause of a route is read again after the claim
 
 
 @pytest.mark.parametrize(("owner", "claimed"), [("", ["a"]), (OURS, []), (THEIRS, [])])
