@@ -294,8 +294,8 @@ class LoopWorld(ProgramWorld):
     def _continue(self, hw, name, kind, command):
         if command == "stop":
             hw.start(name, kind=kind)
-        elif hw.status(name) not in ("done", "cancelled"):
-            ask_node(hw, CommandKind.RESUME, name)
+        elif hw.status(name) not in ("done", "cancelled") and not hw.locate(name).is_asleep:
+            ask_node(hw, CommandKind.RESUME, name)  # a sleeper was resumed by an attempt in doubt
 
     # What must hold.
 
