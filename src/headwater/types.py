@@ -27,6 +27,7 @@ from headwater.recovery.history.snapshots import SnapshotInfo
 from headwater.recovery.history.time_travel import Moment
 from headwater.recovery.predict import FleetPrediction, Prediction
 from headwater.recovery.rehearse import RecordedEvent, Rehearsed
+from headwater.recovery.state_stream.items import StateItem
 from headwater.state.compare import Difference
 from headwater.state.drafts.draft import StateView
 from headwater.state.runtime.ledger import RecordedEffect
@@ -62,6 +63,7 @@ __all__ = [
     "Route",
     "Settled",
     "SnapshotInfo",
+    "StateItem",
     "StateView",
     "Transaction",
     "UnclaimedSession",

@@ -15,6 +15,7 @@ The other modules build on these steps:
 
 - `bulk` recovers many agents, and reads each partition once.
 - `followers` keeps recovered agents up to date.
+- `state_stream` delivers the newest state of each agent that changes, in a consumer group.
 - `history` reads past states, with the help of `chains` and `deletions`.
 - `replay` folds all events that are kept; `verify` and `rehearse` compare states with a replay.
 - `predict` and `calibrate` estimate how long a recovery takes.

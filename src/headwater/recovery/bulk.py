@@ -62,6 +62,7 @@ from headwater.log.snapshots.integrity import (
     verify_chain,
     verify_records,
 )
+from headwater.recovery.fallbacks import SourceUnanswered
 from headwater.recovery.index import IndexPartition
 from headwater.recovery.recover import Failed, Recovered, Recovery
 from headwater.state.ids import is_built_in
@@ -80,6 +81,7 @@ _AT_ONCE = 32
 """If Kafka is distant, up to this many agents are read from all their partitions at once. They are
 then all in memory together.
 """
+_DAMAGE = (Unprovable, SourceUnanswered, *VERIFICATION_ERRORS)
 
 
 class _IndexAndTails(NamedTuple):
@@ -318,6 +320,33 @@ def recover_partition(
         yield from _recover_portion(recovery, portion, asked_for=wanted is not None)
 
 
+def recover_indexed(
+    recovery: Recovery, partition: int, entries: Mapping[bytes, IndexEntry], position: int
+) -> Iterator[Recovered | Failed]:
+    """Recover agents as of their index entries, without tails. ``position`` is the compactor's.
+
+    An agent whose entry was replaced meanwhile may be recovered from the newer one. Only damage
+    to one agent yields a :class:`Failed`. Other errors, such as an outage, are raised.
+    """
+    unread = set(entries)
+
+    def results() -> Iterator[Recovered | Failed]:
+        with suppress(Unprovable):  # the oldest snapshots were deleted
+            for agents in read_chains(recovery, partition, entries):
+                unread.difference_update(agent.key for agent in agents)
+                portion = _Portion(partition=partition, end=position, agents=agents)
+                yield from _recover_portion(
+                    recovery, portion, asked_for=True, missing_ok=True, until=position
+                )
+        for key in unread:
+            yield _recover_alone(partial(recovery.recover_or_empty, until=position), key.decode())
+
+    for result in results():
+        if isinstance(result, Failed) and not isinstance(result.error, _DAMAGE):
+            raise result.error
+        yield result
+
+
 @dataclass(slots=True, kw_only=True)
 class ReadAgent:
     """What was read of one agent: its index entry, snapshots by offset, and tail."""
@@ -437,12 +466,17 @@ def _read_partition(
 
 
 def _recover_portion(
-    recovery: Recovery, portion: _Portion, *, asked_for: bool, missing_ok: bool = False
+    recovery: Recovery,
+    portion: _Portion,
+    *,
+    asked_for: bool,
+    missing_ok: bool = False,
+    until: int | None = None,
 ) -> Iterator[Recovered | Failed]:
     """Verify the snapshots and fold the tail of each agent in a portion.
 
     An agent that does not exist is returned if ``missing_ok``. Otherwise it fails if it was
-    ``asked_for``, and is left out if not.
+    ``asked_for``, and is left out if not. ``until`` ends the tail of an agent that is read again.
     """
     for read in portion.agents:
         started = time.perf_counter()
@@ -457,7 +491,7 @@ def _recover_portion(
                 recovery.fold_tail(agent, read.tail, losers)
         except VERIFICATION_ERRORS:
             # A single recovery also tries a newer index entry, and the other layers.
-            alone = _recover_alone(recovery.recover_or_empty, agent_id)
+            alone = _recover_alone(partial(recovery.recover_or_empty, until=until), agent_id)
             if isinstance(alone, Failed) or alone.head.exists or missing_ok:
                 yield alone
             elif asked_for:

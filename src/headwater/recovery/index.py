@@ -327,6 +327,13 @@ class PolledIndex:
         """The current records of some keys. None if the partition has no pages, or if they were
         replaced during both of two attempts.
         """
+        found = self.lookup_with_end(keys, lives=lives)
+        return None if found is None else found[0]
+
+    def lookup_with_end(
+        self, keys: Collection[bytes], *, lives: bool
+    ) -> tuple[IndexPartition, int] | None:
+        """Like :meth:`lookup`, but also returns the offset up to which the partition was read."""
         for _ in range(2):
             asked_s = suspended_clock()
             with self._lock:
@@ -334,9 +341,9 @@ class PolledIndex:
                 tail = self._tail if self._read_s > asked_s else self._read()
                 if tail is None:
                     return None
-                pending = tail.begin_lookup(keys, lives=lives)
+                pending, end = tail.begin_lookup(keys, lives=lives), self._end
             try:
-                return pending.finish()
+                return pending.finish(), end
             except PagesOutdated:
                 self._read_s = -math.inf
         return None

@@ -349,6 +349,15 @@ class LogReader:
             return self.index(partition)
         return self._paged(partition, keys, lives=lives) or self.index(partition)
 
+    def index_with_end(self, partition: int, keys: Collection[bytes]) -> tuple[IndexPartition, int]:
+        """The entries and lives of some agents from the brokers, and an offset of the index below
+        which they include every record.
+        """
+        if found := self._polled[partition].lookup_with_end(keys, lives=True):
+            return found
+        end = self.scans.topic("index").end(partition)
+        return self._read_index(partition, None), end
+
     def lookup(self, partition: int, key: bytes) -> IndexedAgent:
         """An agent's newest index entry, and the offset where the tail of its events begins.
 

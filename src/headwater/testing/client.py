@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 from msgspec import structs
 
 from headwater.client import Client
+from headwater.client.state_stream import Items, StatesRequest
 from headwater.client.watches import Watch
 from headwater.concurrency.staged import CallBatcher, alone
 from headwater.concurrency.threads import stepped
@@ -41,6 +42,7 @@ from headwater.testing.memory import (
     MemoryOutcomes,
     MemoryProcess,
 )
+from headwater.testing.state_stream import memory_items
 from headwater.testing.transactions import MemoryTransaction
 
 
@@ -175,11 +177,15 @@ class MemoryClient(Client):
             self._fleet, super()._watch(agent_id, after, timeout, ends), self._check
         )
 
+    def _state_items(self, request: StatesRequest) -> Items:
+        return memory_items(self._fleet, request, self._check_open)
+
     def close(self) -> None:
         """Refuse further calls."""
         self._blocked = SessionClosed("this connection of a Harness has ended")
         self._fleet.live.pop(self._process.incarnation, None)
         self._reads.close()
+        self._streams.close()
 
 
 class AgentIds(list[str]):

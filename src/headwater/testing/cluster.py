@@ -21,6 +21,7 @@ from headwater.log.large_patches import joined
 from headwater.log.lifecycle.entry import LIFE_HEADER, LIFE_KEY, LifeEntry, encode_life
 from headwater.log.records import READERS, StateChange, parse
 from headwater.log.snapshots.life_table import LifeTable
+from headwater.recovery.state_stream.cursor import IndexCursor
 from headwater.testing.limits import MemoryPermits
 
 
@@ -75,6 +76,8 @@ class MemoryCluster:
         """The topic ``recovery``, which has only users' reports."""
         self.reports: dict[str, FailureEvent] = {}
         """The last of those records for each id."""
+        self.state_groups: dict[str, IndexCursor] = {}
+        """The progress of each group of ``hw.states``."""
         self.next_turn = count(1).__next__
         """Orders queued agents in place of the time, which stands still between steps."""
         self.turns: dict[tuple[str, int], int] = {}

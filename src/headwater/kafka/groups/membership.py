@@ -25,7 +25,14 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Any, cast
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
+from confluent_kafka import (
+    Consumer,
+    ConsumerGroupState,
+    KafkaError,
+    KafkaException,
+    Message,
+    TopicPartition,
+)
 
 from headwater.concurrency.threads import ElasticThreads
 from headwater.config import Config
@@ -47,6 +54,7 @@ _CLASSIC = {
     "session_timeout_ms": 10_000,
     "heartbeat_interval_ms": 500,
 }
+_NOT_READING = clients.FOLLOWING | {"queued.min.messages": 1, "auto.offset.reset": "latest"}
 _NEEDS_CLASSIC = (
     # The brokers know the new protocol, but have not enabled it.
     KafkaError.UNSUPPORTED_VERSION,
@@ -142,7 +150,16 @@ class GroupMember:
             self._check_joined()
         return messages
 
-    def commit(self, offsets: list[TopicPartition]) -> list[TopicPartition]:
+    def committed(self, numbers: list[int]) -> list[TopicPartition]:
+        """The group's offsets in some partitions, as far as they are known now."""
+        places = [TopicPartition(self._topic, number) for number in numbers]
+        with mapped(f"reading the offsets of the group {self._group}"):
+            found = self.consumer.committed(places, self._config.read_timeout.total_seconds())
+        return [place for place in found or () if place.error is None]
+
+    def commit(
+        self, offsets: list[TopicPartition], timeout_s: float | None = None
+    ) -> list[TopicPartition]:
         """Commit, and wait for the answers. Raises ``KafkaException``. Not for use in a callback.
 
         The client's call has no timeout, and a stranded client retries it for ever.
@@ -157,7 +174,7 @@ class GroupMember:
             except RuntimeError:  # Python starts no thread at exit
                 return call(self.consumer)
             with suppress(TimeoutError):
-                return answer.result(_COMMIT_S)
+                return answer.result(timeout_s or _COMMIT_S)
             self._abandon()
         raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
 
@@ -309,8 +326,10 @@ class Membership:
         *,
         assigned: Changed | None = None,
         revoked: Changed | None = None,
+        tuning: dict[str, Any] | None = None,
     ) -> None:
         self.owned: set[int] = set()
+        self._config = config
         self._group = group
         self._assigned = assigned
         self._revoked = revoked
@@ -318,7 +337,7 @@ class Membership:
             config,
             group,
             config.topic(topic),
-            clients.FOLLOWING | {"queued.min.messages": 1, "auto.offset.reset": "latest"},
+            _NOT_READING | (tuning or {}),
             on_assign=self._on_assign,
             on_revoke=self._on_revoke,
             on_lost=self._on_revoke,
@@ -327,6 +346,22 @@ class Membership:
     def poll(self, timeout_s: float = 0) -> None:
         """Stay in the group, and take in what has changed. Raises as :meth:`GroupMember.read`."""
         self.member.read(timeout_s, 1)
+
+    def is_settled(self) -> bool:
+        """Whether no rebalance is under way, and ``owned`` is this process's whole share."""
+        with mapped(f"looking for the group {self._group}"):
+            try:
+                group = describe_group(self._config, self._group, _ANSWER_S)
+            except KafkaException as error:
+                if error.args[0].code() == KafkaError.GROUP_ID_NOT_FOUND:
+                    return False
+                raise
+        shares = {
+            each.member_id: {place.partition for place in each.assignment.topic_partitions}
+            for each in group.members
+        }
+        is_stable = group.state is ConsumerGroupState.STABLE and any(shares.values())
+        return is_stable and shares.get(self.member.consumer.memberid()) == self.owned
 
     def _on_assign(self, consumer: Consumer, places: list[TopicPartition]) -> None:
         starts = [TopicPartition(place.topic, place.partition, 0) for place in places]

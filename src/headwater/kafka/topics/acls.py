@@ -65,7 +65,7 @@ from headwater.kafka.topics.setup import (
 TOPIC, GROUP, TRANSACTIONAL_ID = "topic", "group", "transactional-id"
 """The kinds of resources, as Kafka's tools name them."""
 
-_SOURCE_GROUPS = "source."
+_SOURCE_GROUPS, _STATES_GROUPS, _FEED_GROUPS = "source.", "states.", "feed."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,6 +93,7 @@ class Role:
     they also read the topics from which states derive. With ``fences`` they claim agents, for which
     they may have to abort a client's transaction. With ``hosts`` they read the sources of kinds.
     With ``sends`` they run an application's transactions, which may write to its topics.
+    With ``streams`` they may call ``hw.states``, and with ``feeds`` they keep the topics of feeds.
     With ``read_only`` they write nothing, not even the layout or heartbeats.
     """
 
@@ -107,6 +108,8 @@ class Role:
     fences: bool = False
     hosts: bool = False
     sends: bool = False
+    streams: bool = False
+    feeds: bool = False
     read_only: bool = False
 
     def group_id(self, config: Config) -> str:
@@ -124,9 +127,11 @@ class Role:
         sources: Iterable[str] = (),
         intake: Iterable[str] = (),
         outputs: Iterable[str] = (),
+        feeds: Iterable[str] = (),
     ) -> list[AccessRight]:
         """All rights that the role needs. ``sources`` are topics from which states derive,
-        ``intake`` the topics of kinds' sources, and ``outputs`` those of ``tx.send``.
+        ``intake`` the topics of kinds' sources, ``outputs`` those of ``tx.send``, and ``feeds``
+        those of ``headwater feed``.
         """
         keys = key_topics(config)
         read = [*_names(config, self.reads + keys), *(sources if self.derives else ())]
@@ -148,6 +153,12 @@ class Role:
             rights.append(_right(GROUP, [self.group_id(config)], "Read"))
         if self.hosts:
             rights.append(_right(GROUP, [config.prefix + _SOURCE_GROUPS], "Read", prefixed=True))
+        if self.streams:
+            rights.append(_right(GROUP, [states_group(config, "")], "Read", prefixed=True))
+        if self.feeds:
+            rights.append(_right(GROUP, [feed_group(config, "")], "Read", prefixed=True))
+        if self.feeds and feeds:
+            rights.append(_right(TOPIC, feeds, "Read", "Write", "DescribeConfigs"))
         for role in (self, CLIENT) if self.fences else (self,):
             if role.transactions:
                 name = role.transactional_id(config)
@@ -158,6 +169,16 @@ class Role:
 def source_group(config: Config, kind: str, topic: str) -> str:
     """The consumer group of the nodes that read a topic for a kind."""
     return f"{config.prefix}{_SOURCE_GROUPS}{kind}.{topic}"
+
+
+def states_group(config: Config, name: str) -> str:
+    """The consumer group of the programs that call ``hw.states`` with this name."""
+    return f"{config.prefix}{_STATES_GROUPS}{name}"
+
+
+def feed_group(config: Config, topic: str) -> str:
+    """The consumer group of the feed that writes a topic. Its transactional ids begin so too."""
+    return f"{config.prefix}{_FEED_GROUPS}{topic}"
 
 
 def _names(config: Config, specs: Iterable[TopicSpec]) -> list[str]:
@@ -189,6 +210,7 @@ CLIENT = Role(
     transactions="client",
     derives=True,
     sends=True,
+    streams=True,
 )
 NODE = Role(
     name="node",
@@ -199,6 +221,7 @@ NODE = Role(
     derives=True,
     hosts=True,
     sends=True,
+    streams=True,
 )
 COMPACTOR = Role(
     name="compactor",
@@ -251,6 +274,14 @@ INSIGHTS = Role(
     writes=(SAMPLES, SOURCES, METRICS),
     group="insights",
 )
+FEED = Role(
+    name="feed",
+    about="headwater feed",
+    reads=_STATES,
+    writes=(),
+    transactions=_FEED_GROUPS,
+    feeds=True,
+)
 OPERATOR = Role(
     name="operator",
     about="a person with the other commands",
@@ -258,12 +289,14 @@ OPERATOR = Role(
     writes=(*CLIENT.writes, ESCALATIONS),
     transactions=CLIENT.transactions,
     derives=True,
+    streams=True,
 )
 READER = Role(
     name="reader",
     about="headwater console, and commands and programs that only read",
     reads=OPERATOR.reads,
     writes=(),
+    streams=True,
     read_only=True,
 )
 CALLER = Role(
@@ -278,7 +311,7 @@ ROLES = {
     role.name: role
     for role in (
         *(CLIENT, NODE, COMPACTOR, DETECTOR, STRATEGIES),
-        *(RETENTION, BACKUP, INSIGHTS, OPERATOR, READER, CALLER),
+        *(RETENTION, BACKUP, INSIGHTS, FEED, OPERATOR, READER, CALLER),
     )
 }
 """All roles, by name."""

@@ -1,0 +1,205 @@
+"""`hw.states` on a real broker."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import headwater
+from headwater import ConfigError, Migrations, Unprovable
+from headwater.errors import SessionClosed, Unavailable, UpgradeFailed
+from headwater.recovery import Recovery
+from headwater.recovery.state_stream import reader
+from streams.rebuild import job, rebuild
+from tests.support.clusters import fresh_config
+from tests.support.damage import erase_partition
+from tests.support.processes import eventually
+from tests.support.rebuilding import compact, lose, produce, say
+from tests.support.stage import compacting
+
+pytestmark = pytest.mark.kafka
+
+
+@pytest.fixture
+def config(headwater_kafka):
+    return fresh_config(headwater_kafka, partitions=2, profile="default", lease="30s")
+
+
+@pytest.fixture
+def hw(config):
+    with headwater.connect(config) as client:
+        yield client
+
+
+def drain(hw, group="g", **options):
+    items = hw.states(group=group, timeout=0, **options)
+    return sorted((e.agent_id, e.version, e.state and e.state.messages) for e in items)
+
+
+def test_a_group_begins_with_all_agents_and_then_gets_only_news(hw, config):
+    with compacting(config):
+        for name in "abc":
+            say(hw, name, 1)
+        hw.send("a", "an inbox is not an agent")
+        hw.set_labels("no-agent", {"x": "y"})
+        assert drain(hw) == [("a", 1, [1]), ("b", 1, [1]), ("c", 1, [1])]
+        assert drain(hw) == []
+        say(hw, "a", 2)
+        assert drain(hw) == [("a", 2, [1, 2])]
+        hw.restore("a", 1)
+        hw.delete("b", erase=True)
+        assert drain(hw) == [("a", 3, [1]), ("b", 2, None)]
+    # The index still has the erased agent's older entry, and its snapshot exists.
+    assert drain(hw, "new") == [("a", 3, [1]), ("b", 2, None), ("c", 1, [1])]
+
+
+def test_an_item_is_done_only_when_the_next_is_asked_for(hw, config):
+    for name in "abcdef":
+        say(hw, name, 1)
+    compact(config)
+    handled = []
+    with pytest.raises(ZeroDivisionError):
+        for item in hw.states(group="g"):
+            handled.append((item.agent_id, 1 / (4 - len(handled))))
+    again = {name for name, _, _ in drain(hw)}
+    assert item.agent_id in again
+    assert again | dict(handled).keys() == set("abcdef")
+    assert len(again) < 6
+
+
+def test_a_closed_connection_leaves_the_group(hw, config):
+    say(hw, "a", 1)
+    compact(config)
+    with headwater.connect(config) as other:
+        items = other.states(group="g")
+        assert next(items).agent_id == "a"
+    assert drain(hw) == [("a", 1, [1])]
+    with pytest.raises(SessionClosed):
+        next(items)
+
+
+def test_a_cancelled_task_leaves_its_item_to_the_next_reader(hw, config):
+    say(hw, "a", 1)
+    compact(config)
+
+    async def main():
+        async with headwater.connect(config) as client:
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(None) as limit:
+                    async for _ in client.states(group="g"):
+                        limit.reschedule(0)
+                        await asyncio.sleep(60)
+            return [each.agent_id async for each in client.states(group="g", timeout=0)]
+
+    assert asyncio.run(main()) == ["a"]
+
+
+def test_an_id_that_another_kind_has_taken_is_a_deletion(hw, config):
+    with compacting(config):
+        for name, kind in (("kept", "ours"), ("taken", "ours"), ("foreign", "theirs")):
+            hw.start(name, kind=kind)
+        assert [name for name, _, _ in drain(hw, kind="ours")] == ["kept", "taken"]
+        hw.delete("taken")
+        hw.start("taken", kind="theirs")
+        assert drain(hw, kind="ours") == [("taken", 3, None)]
+        assert drain(hw, kind="theirs") == [("foreign", 1, []), ("taken", 3, [])]
+
+
+def test_damage_to_one_agent_is_its_error_and_stops_no_other(hw, config):
+    lost, sound, garbled = (
+        [name for name in "abcdefgh" if hw._recovery.partition_of(name) == partition][place]
+        for partition, place in ((1, 0), (0, 0), (0, 1))
+    )
+    for name in (lost, sound, garbled):
+        say(hw, name, 1)
+    compact(config)
+    erase_partition(config, 1)
+    produce(config, "index", garbled.encode(), b"not an entry")
+    items = {each.agent_id: each for each in hw.states(group="g", timeout=0)}
+    assert items[sound].state.messages == [1]
+    assert (items[lost].version, items[lost].deleted, items[garbled].version) == (1, False, -1)
+    with pytest.raises(Unprovable):
+        items[lost].state  # noqa: B018
+
+
+def test_an_outage_or_an_old_copy_of_the_index_is_retried(hw, config, monkeypatch):
+    say(hw, "a", 1)
+    compact(config)
+    old = hw._recovery.index_with_end(hw._recovery.partition_of("a"), [b"a"])
+    say(hw, "a", 2)
+    compact(config)
+    faults, look_up = [old, None], Recovery.index_with_end
+
+    def faulty(*arguments):
+        if faults and faults[-1] is None:
+            raise Unavailable(faults.pop())
+        return faults.pop() if faults else look_up(*arguments)
+
+    monkeypatch.setattr(Recovery, "index_with_end", faulty)
+    monkeypatch.setattr(reader, "_RETRY_S", 0)
+    assert (drain(hw), faults) == ([("a", 2, [1, 2])], [])
+
+
+def test_states_are_upgraded_and_a_failed_upgrade_is_the_items_error(hw, config):
+    say(hw, "a", 1)
+    say(hw, "b", 0)
+    compact(config)
+    migrations = Migrations()
+    migrations.upgrade(from_version=1)(lambda state: state.messages.append(2 // state.messages[0]))
+    with headwater.connect(config, migrations=migrations) as newer:
+        items = {each.agent_id: each for each in newer.states(group="g", timeout=0)}
+    assert items["a"].state.messages == [1, 2]
+    assert isinstance(items["b"].error, UpgradeFailed)
+
+
+def test_without_a_compactor_it_does_not_pretend_to_have_ended(config):
+    with headwater.connect(config.with_(max_compactor_lag="1s")) as hw:
+        say(hw, "a", 1)
+        with pytest.raises(Unavailable, match="headwater compact"):
+            drain(hw)
+        for group in ("", "a/b", None):
+            with pytest.raises(ConfigError, match="group"):
+                hw.states(group=group)
+
+
+@pytest.mark.long
+def test_a_group_continues_after_a_rebuild(config, monkeypatch):
+    monkeypatch.setattr(job, "LEASE_S", 0.5)
+    with headwater.connect(config) as hw:
+        with compacting(config):
+            for number in range(5):
+                say(hw, "a", number)
+                drain(hw)
+        say(hw, "b", 1)
+    lose(config)
+    rebuild(config)
+    with headwater.connect(config) as hw:
+        assert drain(hw) == [("a", 5, [0, 1, 2, 3, 4]), ("b", 1, [1])]
+
+
+@pytest.mark.long
+def test_two_readers_share_the_agents(hw, config):
+    seen, stop = ({}, {}), threading.Event()
+
+    def read(mine):
+        for item in hw.states(group="g"):
+            if stop.is_set():
+                return
+            mine[item.agent_id] = item.version
+
+    def change_all():
+        for name in "abcdef":
+            say(hw, name, 1)
+
+    with compacting(config), ThreadPoolExecutor(2) as pool:
+        readers = [pool.submit(read, mine) for mine in seen]
+        eventually(lambda: change_all() or all(seen), 90, "both readers get items", 0.5)
+        for mine in seen:
+            mine.clear()
+        change_all()
+        eventually(lambda: len(seen[0] | seen[1]) == 6, 60, "each agent is read")
+        stop.set()
+        change_all()
+    assert [each.result() for each in readers] == [None, None]
+    assert not seen[0].keys() & seen[1].keys()
