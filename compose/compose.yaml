@@ -237,6 +237,12 @@ services:
     <<: *headwater
     hostname: insights
     command: [headwater, -v, insights]
+  # It starts only with `--profile feed`. With encryption, add --plaintext and --fields to its command.
+  feed:
+    <<: *headwater
+    hostname: feed
+    command: [headwater, -v, feed]
+    profiles: [feed]
   console:
     <<: *headwater
     hostname: console

@@ -38,6 +38,7 @@ TASKS = {
     "Find agents": ".agents | .labels .set_labels .locate .routes Route",
     "Read and watch states": ".get ReadOptions .watch plain | .token Level ReadResult AgentState "
     "StoredObject WatchedState Update WatchOutcome | STRONG BOUNDED CAUSAL EVENTUAL WEAK",
+    "Follow all agents": ".states | StateItem",
     "Serve HTTP": "app Exposed Caller WebAction WebLimits bearer owner_of",
     "Test agents": "Harness crash_at_every_point | SentRecord",
     "Change your code": "Migrations | .rehearse Rehearsed | RecordedEvent",

@@ -29,6 +29,7 @@ from headwater.state.model import new_document
 from headwater.tiers.kafka import _ChunkList
 from headwater.upgrade.cluster import _Journal
 from headwater.upgrade.lock import _Renewal
+from streams.feed.rows import FeedRow
 from streams.insights.samples import Sample
 from streams.insights.sources import Pane, SourceState
 from streams.rebuild.notes import RebuildNote
@@ -53,6 +54,7 @@ TYPES: dict[str, Any] = {
     "ChunkList": _ChunkList,
     "Conditions": list[Condition],
     "Erases": bool,
+    "FeedRow": FeedRow,
     "Inbox": layouts.InboxDocument,
     "JobMarker": layouts.JobMarker,
     "LeaseRenewal": _Renewal,

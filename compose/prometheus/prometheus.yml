@@ -14,3 +14,8 @@ scrape_configs:
       - {labels: {service: backup}, targets: ["backup:19400"]}
       - {labels: {service: insights}, targets: ["insights:19400"]}
       - {labels: {service: node}, targets: ["node-1:19400", "node-2:19400", "node-3:19400"]}
+    # The feed is optional, so it is a target only while its name resolves.
+    dns_sd_configs:
+      - {names: [feed], type: A, port: 19400}
+    relabel_configs:
+      - {source_labels: [__meta_dns_name], regex: feed, target_label: service, replacement: feed}

@@ -259,6 +259,19 @@ tests:
       - {alertname: HeadwaterNodesFull, eval_time: 30m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_alerts{alert="FeedLag"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterFeedLag, eval_time: 9m}
+      - alertname: HeadwaterFeedLag
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: medium}
+            exp_annotations:
+              summary: A feed of states is stopped or behind.
+              runbook: docs/monitoring.md#feedlag
+      - {alertname: HeadwaterFeedLag, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_alerts{alert="SourceUnread"}', values: 0x9 1x9 0x30}
     alert_rule_test:
       - {alertname: HeadwaterSourceUnread, eval_time: 9m}

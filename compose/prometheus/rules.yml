@@ -138,6 +138,12 @@ groups:
         annotations:
           summary: Agents wait, and all nodes with their kind are full.
           runbook: docs/monitoring.md#nodesfull
+      - alert: HeadwaterFeedLag
+        expr: max by (drill) (headwater_alerts{alert="FeedLag"}) > 0
+        labels: {severity: medium}
+        annotations:
+          summary: A feed of states is stopped or behind.
+          runbook: docs/monitoring.md#feedlag
       - alert: HeadwaterSourceUnread
         expr: max by (drill) (headwater_alerts{alert="SourceUnread"}) > 0
         labels: {severity: high}

@@ -274,6 +274,7 @@ class RecoveryService:
         self._loops.every("alerts", lambda: alerts.tend(suspended_clock()), Restart(), LOOK_S)
         self._loops.start("overdue", self._overdue.read_log, Restart())
         self._loops.start("sources", alerts.sources.read_groups, Restart())
+        self._loops.start("feeds", alerts.feeds.read_groups, Restart())
 
     def _warm_up(self) -> None:
         """Connect to the topics and encode a result and a command. These are slow the first

@@ -2,7 +2,7 @@
 
 A block of Python that begins with `# NAME.py` is a program. It has to print the comments of its
 `print` lines, and gets a node if its page says `headwater node run NAME`. A program that lists
-snapshots gets a compactor.
+snapshots or states gets a compactor.
 """
 
 import json
@@ -91,7 +91,8 @@ def test_each_guide_begins_with_a_program_that_is_run():
     for page, text in PAGES.items():
         assert re.search(r"```python\n(.*)", text)[1].endswith(".py"), page
     names = [name for _, name, _ in PROGRAMS]
-    served = "leaves", "portal", "billing"  # test_tool_loop.py runs the last
+    # test_tool_loop.py runs billing, and fault/test_feed_consumers.py runs board.
+    served = "leaves", "portal", "billing", "board"
     assert sorted(names) == sorted({*SCRIPTS, *TESTS, *served})
 
 
@@ -99,7 +100,9 @@ def test_each_guide_begins_with_a_program_that_is_run():
 def test_a_program_prints_what_its_page_says(config, capsys, name):
     with (
         node(config, name, [name]) if name in HOSTED else nullcontext(),
-        compacting(config) if "hw.snapshots(" in SCRIPTS[name] else nullcontext(),
+        compacting(config)
+        if re.search(r"hw\.(snapshots|states)\(", SCRIPTS[name])
+        else nullcontext(),
     ):
         runpy.run_path(f"{name}.py", run_name="__main__")
     shown = re.findall(r"(?m)^ *print\(.*\)  # (.*)", SCRIPTS[name])

@@ -35,6 +35,7 @@ from headwater.recovery.partition_states import partition_states
 
 from ..fleet_view import FleetView
 from .escalation import Escalator
+from .feed_lag import FEED_LAG, LaggingFeeds
 from .overdue import OverdueWatch
 from .unread_sources import SOURCE_UNREAD, UnreadSources
 
@@ -96,6 +97,7 @@ class AlertWatch:
         self._guard = guard_of(config)
         self.overdue = OverdueWatch(config, fleet)
         self.sources = UnreadSources(config)
+        self.feeds = LaggingFeeds(config)
 
     def tend(self, now_s: float) -> None:
         """Observe once, and write the changes that have been due for long enough."""
@@ -144,6 +146,7 @@ class AlertWatch:
         # For these alerts, the watch that observes them says whether its view is complete.
         is_observable = self.overdue.known(self._live_of(ProcessRole.NODE))
         is_observable[SOURCE_UNREAD] = self.sources.is_known
+        is_observable[FEED_LAG] = self.feeds.is_known
         for escalation in filter(_is_open, escalations):
             name = condition_name(escalation)
             key = name, escalation.component
@@ -163,6 +166,7 @@ class AlertWatch:
             *self._missing_retention(now_s),
             *self.overdue.conditions(self._live, open_, now_s),
             *self.sources.conditions(self._live, open_),
+            *self.feeds.conditions,
         ]
         return {(condition.name, condition.component): condition for condition in conditions}
 

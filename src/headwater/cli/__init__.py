@@ -114,6 +114,7 @@ SECTIONS = {
         "detect": ("run.services", "Run a detector, which reports failures."),
         "heal": ("run.services", "Run the recovery strategies, which repair failures."),
         "insights": ("run.services", "Publish metrics of nodes and agents."),
+        "feed": ("run.feed", "Keep each agent's newest state on a JSON topic."),
         "web": ("run.web", "Serve exposed agents over HTTP."),
     },
 }

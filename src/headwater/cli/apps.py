@@ -9,12 +9,16 @@ if TYPE_CHECKING:
     import consumers.retention
     import consumers.retention.app
     import consumers.strategies.alerts.notifiers
+    import streams.feed.app
+    import streams.feed.rows
     import streams.rebuild
     import streams.snapshots.index.reindex
     import streams.snapshots.skip
     import streams.snapshots.strategy
 
     backup = consumers.backup
+    feed_app = streams.feed.app
+    feed_rows = streams.feed.rows
     rebuild = streams.rebuild
     retention = consumers.retention
     retention_app = consumers.retention.app
@@ -25,6 +29,8 @@ if TYPE_CHECKING:
 else:
     _MODULES = {
         "backup": "consumers.backup",
+        "feed_app": "streams.feed.app",
+        "feed_rows": "streams.feed.rows",
         "rebuild": "streams.rebuild",
         "retention": "consumers.retention",
         "retention_app": "consumers.retention.app",

@@ -1,6 +1,6 @@
 """Components that failures name: ``agent:ID``, ``events:PARTITION``, ``partition:ID,ID`` (nodes),
-``backup:ADDRESS``, ``source:KIND/TOPIC``, an agent's ``effects:ID`` and ``report:ID``, and
-processes by role, as ``node:ID``, ``client:NAME`` and ``compactor:NAME``.
+``backup:ADDRESS``, ``source:KIND/TOPIC``, ``feed:TOPIC``, an agent's ``effects:ID`` and
+``report:ID``, and processes by role, as ``node:ID``, ``client:NAME`` and ``compactor:NAME``.
 """
 
 from __future__ import annotations
@@ -80,6 +80,11 @@ def backup_component(address: str) -> str:
 def source_component(kind: str, topic: str) -> str:
     """The component of a kind's source."""
     return f"source:{kind}/{topic}"
+
+
+def feed_component(topic: str) -> str:
+    """The component of a feed."""
+    return f"feed:{topic}"
 
 
 def effects_component(agent_id: str) -> str:

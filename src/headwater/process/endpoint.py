@@ -18,6 +18,7 @@ deleted, and it is working or on standby:
 - The backup is in its group, and its last pass has not failed.
 - Retention's last two passes have not both failed.
 - The worker of insights reports progress.
+- A feed is in its group, its loop runs, and no partition waits for another attempt.
 """
 
 from __future__ import annotations
@@ -125,7 +126,7 @@ class Monitor:
         self.conditions: Callable[[], Sequence[Condition] | None] = lambda: ()
         self.headers = headers
         self._config = config
-        self._role = role.lower()
+        self.role = role.lower()
         self._unready_s: float | None = None
         self._reached_s = math.inf
         self._caught_up_s = -math.inf
@@ -164,7 +165,7 @@ class Monitor:
         elif self._unready_s is None:
             self._unready_s = now_s
         elif now_s - self._unready_s > _STALLED_S:
-            role, name = self._role, self._config.node_id
+            role, name = self.role, self._config.node_id
             return [Condition("ServiceStalled", f"{role}:{name}", f"{role} {name}: {problem}")]
         return None if problem and not found else found
 
@@ -192,7 +193,7 @@ class Monitor:
             yield metric
 
     def _common(self) -> Iterator[MetricFamily]:
-        role, beats = self._role, self.heartbeats
+        role, beats = self.role, self.heartbeats
         ready = not self.why_not_ready()
         yield gauge("ready", "Whether the process does its work.", {role: ready}, "role")
         reaches = ready or self.reaches_kafka
@@ -217,7 +218,7 @@ class Monitor:
             host, port = server.socket.getsockname()[:2]
             host = socket.gethostname() if host in ("0.0.0.0", "::") else host
             self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-            log.info("metrics of this %s: http://%s/metrics", self._role, self.address)
+            log.info("metrics of this %s: http://%s/metrics", self.role, self.address)
             threading.Thread(target=server.serve_forever, name="metrics", daemon=True).start()
             try:
                 with closed_in_forks(server.fileno()):

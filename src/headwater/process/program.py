@@ -59,6 +59,7 @@ _READS = {
     "detector": ("heartbeats", "metrics", "routes", *_STATES),
     "strategies": ("recovery", "heartbeats", "routes"),
     "insights": ("heartbeats", "outcomes", "commits"),
+    "feed": ("index", "snapshots"),
     "node": ("commands", "routes", "heartbeats", *_STATES),
     "console": ("heartbeats", "routes", "recovery", "audit", *_STATES),
     "web": _STATES,
@@ -226,8 +227,8 @@ def serve(
     ``work`` receives; or until ``stop`` is set, if it shares the process with others. It outlasts
     an outage at its start; see :func:`outlast`.
     """
-    log_start(config, role)
     monitor = monitor or Monitor(config, role)
+    log_start(config, monitor.role)
 
     def beating(stop: threading.Event) -> None:
         with heartbeats_of(config, role, monitor), _guarded(config, stop):

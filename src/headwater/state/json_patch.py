@@ -55,6 +55,8 @@ def _operation(name: str, path: str, value: Any) -> dict[str, Any]:
 
 def json_value(stored: Any) -> Any:
     """The JSON for a stored value, in the form that these patches use."""
+    if type(stored) is str and stored.isascii():  # most values
+        return stored
     if type(stored) is dict:
         return {_key(key): json_value(item) for key, item in stored.items()}
     if type(stored) is list:

@@ -11,6 +11,8 @@ from headwater.errors import Conflict
 from headwater.fleet.nodes import NodeProcess, NodeTable
 from headwater.fleet.records import NodeMode, ProcessRole
 from headwater.fleet.tables import TopicTables
+from headwater.kafka import clients
+from headwater.kafka.groups.feed_lag import read_feeds
 from headwater.kafka.health.broker_clock import check_clock
 from headwater.kafka.produce.writer import take_over_id
 from headwater.kafka.topics.acls import COMPACTOR
@@ -22,7 +24,9 @@ _HARMLESS = (ProcessRole.CLIENT, ProcessRole.INSIGHTS, ProcessRole.NODE)
 
 def check_no_services(config: Config) -> None:
     """Raise :class:`Conflict` if a service runs, which would act on half-written topics."""
-    if found := running_process(config, _HARMLESS):
+    feeds, _ = read_feeds(clients.admin(config), config)
+    feed = next((f"the feed of {each.topic}" for each in feeds if each.is_running), None)
+    if found := feed or running_process(config, _HARMLESS):
         raise Conflict(
             f"{found} runs on {config.prefix}*; stop `headwater up` and all services, and run the "
             "restore again"

@@ -115,8 +115,8 @@ def doctor(fix: bool, role: Role, all_conversations: bool, as_json: bool) -> Exi
 
     Checks versions, Kafka and whether it is supported, access rights, topics and their settings,
     whether they are a copy or were recreated or truncated, hanging transactions, replication, the
-    durability of Kafka's own topics, the compactor and its lag, which services run, blocked
-    partitions, refused records, dead letters, the backup, failures that were not repaired,
+    durability of Kafka's own topics, the compactor and its lag, which services and feeds run,
+    blocked partitions, refused records, dead letters, the backup, failures that were not repaired,
     alerts, conversations of deleted agents, clocks, and Kafka's round trip. Exits with 1 if there
     is a problem; warnings do not count.
     """
@@ -299,6 +299,7 @@ def _fleet(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
     yield from _buckets(config, partitions)
     yield from _restorable(config, cluster)
     yield _processes(config, processes)
+    yield from _feeds(config)
     if has_fleet:
         yield _failures(
             [i for i in incidents if not (i.escalation and condition_name(i.escalation))]
@@ -690,6 +691,25 @@ def _processes(config: Config, processes: list[ProcessView]) -> CheckResult:
     advice += [f"before you start {name}: {what}" for name, what in lacks.items()]
     message += f"; not running: {', '.join(missing)}"
     return _warning("processes", message, "; ".join(advice), **details)
+
+
+def _feeds(config: Config) -> Iterator[CheckResult]:
+    """Nothing if no feed has ever run."""
+    from headwater.kafka.clients import admin
+    from headwater.kafka.groups.feed_lag import read_feeds
+
+    feeds, is_complete = read_feeds(admin(config), config)
+    for feed in feeds:
+        details = {"topic": feed.topic, "running": feed.is_running, "lag": feed.lag}
+        lag = counted(feed.lag, "record")
+        if feed.is_running:
+            yield _ok("feed", f"{feed.topic}: running, lag {lag}", **details)
+        else:
+            message = f"{feed.topic}: stopped, lag {lag}; its rows get old, and erased agents stay"
+            advice = f"run `headwater feed --to {feed.topic}` as before, or delete that topic"
+            yield _problem("feed", message, advice, **details)
+    if not is_complete:
+        yield _warning("feed", "not all brokers have answered", "run `headwater doctor` again")
 
 
 def _compactor_instances(config: Config) -> int | None:

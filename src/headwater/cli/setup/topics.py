@@ -97,6 +97,13 @@ def accept(reason: str, yes: bool) -> None:
     metavar="TOPIC",
     help="A topic that transactions write to with tx.send; may be repeated.",
 )
+@click.option(
+    "--feed",
+    "feeds",
+    multiple=True,
+    metavar="TOPIC",
+    help="A topic that `headwater feed` keeps, such as headwater.states; may be repeated.",
+)
 @click.option("--commands", is_flag=True, help="Print commands of Kafka's tools, ready to run.")
 @click.option(
     "--command-config",
@@ -109,6 +116,7 @@ def plan(
     principal: str,
     intake: tuple[str, ...],
     outputs: tuple[str, ...],
+    feeds: tuple[str, ...],
     commands: bool,
     command_config: str | None,
     as_json: bool,
@@ -119,18 +127,25 @@ def plan(
     The number of partitions and replicas are those of the settings, else 12 and 3.
     """
     from headwater.kafka.topics.acls import ROLES
+    from headwater.kafka.topics.feeds import default_feed, feed_spec, unprefixed
     from headwater.kafka.topics.setup import ALL, FLEET, key_topics, new_topics
     from headwater.recovery.derive import source_topics
 
     config = load_config()
     specs = ALL + FLEET + key_topics(config)
-    wanted = new_topics(config, specs, config.replication or _REPLICATION)
+    replication = config.replication or _REPLICATION
+    wanted = new_topics(config, specs, replication)
+    # The feed is optional, so its default topic is listed only for a plan that names its role.
+    feed_topics = feeds or (default_feed(config),)
+    if feeds or ROLES["feed"] in roles:
+        feed_specs = [feed_spec(config, topic) for topic in feed_topics]
+        wanted += new_topics(unprefixed(config), feed_specs, replication)
     sources = source_topics()
     rights = [
         (
             role,
             principal.replace("{role}", role.name),
-            role.rights(config, sources, intake, outputs),
+            role.rights(config, sources, intake, outputs, feed_topics),
         )
         for role in roles or ROLES.values()
     ]

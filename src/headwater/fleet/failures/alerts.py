@@ -12,6 +12,7 @@ last for 5 s to fire, and be gone for 5 s to resolve. ``doctor`` shows it at onc
   10 s. Each instance sends it directly, even if it has never reached Kafka. After the outage,
   compactors, backup and retention have a minute to catch up before their alerts fire.
 - CompactorLag resolves at half of ``max_compactor_lag``.
+- FeedLag fires after one to two times ``max_compactor_lag``, whether or not the feed runs.
 - ReconcilerFailing fires after a minute, also if the compactor cannot read ``routes``.
 - BackupFailing fires after two failed passes in a row.
 - BackupExpiring fires about a minute after a rule is added, or after the next ``backup once``. It
@@ -112,6 +113,10 @@ RULES = {
     "CompactorLag": AlertRule(
         "Recoveries get slower, and sleeping agents wait. Start a compactor, or one more.",
         "compact", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,
+    ),
+    "FeedLag": AlertRule(
+        "Its rows are old, and erased agents stay. Start an instance, or delete its topic.",
+        "doctor", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,
     ),
     "PartitionParked": AlertRule(
         "Its agents get no new snapshots. Find the record that blocks it, and the remedy.",

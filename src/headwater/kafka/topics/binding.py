@@ -114,6 +114,7 @@ def open_layout(
         _bind_inspected(config, partitions, records[0], here)
     guard_topics(config, ids)
     guard_of(config).was_rebuilt = bool(identities_in(records))
+    guard_of(config).lossy_rebuilds = len(_forks_in(records))
     guard_of(config).restored_at = mark_in(records)
     return partitions
 
@@ -158,8 +159,12 @@ def check_rebuildable(records: list[Message], here: TopicBinding) -> TopicBindin
     others = {name: each for name, each in here.ids.items() if name not in TABLES}
     if cause := mismatch(bound, msgspec.structs.replace(here, ids=others)):
         raise TopicsReplaced(f"{cause}. {RECOVER}. {_ACCEPT}")
-    forks = {ends for each in map(_binding_in, records) if each for ends in each.forks}
+    forks = _forks_in(records)
     return msgspec.structs.replace(bound, identities=identities_in(records), forks=tuple(forks))
+
+
+def _forks_in(records: list[Message]) -> set[tuple[int, ...]]:
+    return {ends for each in map(_binding_in, records) if each for ends in each.forks}
 
 
 def identities_in(records: list[Message]) -> tuple[int, ...]:

@@ -70,6 +70,8 @@ class TopicGuard:
         """How many comparisons in a row have failed."""
         self.was_rebuilt = False
         """Whether the layout names a rebuild, which may have accepted a loss of records."""
+        self.lossy_rebuilds = 0
+        """How many rebuilds may have lowered versions; see ``TopicBinding.forks``."""
         self.restored_at = 0
         """What `restore_mark.mark_in` has found at the last connection."""
         self.positions_checked_s: dict[int, float] = {}
