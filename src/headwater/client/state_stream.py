@@ -39,7 +39,9 @@ class StatesRequest:
     timeout_s: float
 
     @classmethod
-    def of(cls, group: str, kind: KindLike | None, timeout: DurationLike | None) -> StatesRequest:
+    def of(
+        cls, group: object, kind: KindLike | None, timeout: DurationLike | None
+    ) -> StatesRequest:
         """Raises :class:`ConfigError`."""
         if not isinstance(group, str) or not re.fullmatch(r"[A-Za-z0-9._-]{1,200}", group):
             raise ConfigError(
