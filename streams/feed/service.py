@@ -60,15 +60,15 @@ class Feed:
         """Work until ``stop`` is set. It may be called again after a retryable error."""
         config, partitions = self._config, connect_topics(self._config)
         with ExitStack() as stack:
-            topic = stack.enter_context(closing(FeedTopic(config, self._to, partitions)))
+            topic = FeedTopic(config, self._to, partitions, self._fields)
+            stack.callback(topic.close)
             topic_id = topic.prepare()
             recovery = stack.enter_context(closing(Recovery(config, partitions)))
             survey = stack.enter_context(closing(OffsetSurvey(config)))
             stack.callback(lambda: self._release(list(self._writers)))
-            # With another topic or other fields, the group begins again with all agents.
-            scope = f"{topic_id} {','.join(self._fields)}"
+            # If the topic was created again, the group begins again with all agents.
             group = feed_group(config, self._to)
-            reader = StateReader(recovery, group, scope=scope, revoked=self._release)
+            reader = StateReader(recovery, group, scope=topic_id, revoked=self._release)
             self._reader = stack.enter_context(closing(reader))
             stack.callback(setattr, self, "_reader", None)
             survey_s = time.monotonic()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, islice
+from typing import Any
 
 from confluent_kafka.admin import ClusterMetadata
 
@@ -25,21 +27,21 @@ from headwater.kafka.topics.setup import (
     settings_of,
 )
 
-HISTORY_HEADER = "headwater.history"
-"""In each record of a feed: names the events from which it derives."""
-
+_HISTORY, _FIELDS = "headwater.history", "headwater.fields"
+"""The headers of each record: the events from which it derives, and the fields of the rows."""
 _FIRST_LOOK, _LOOK_GROWTH, _MOST_FOREIGN = 4, 8, 1000
 
 
 class FeedTopic:
     """The topic ``name``, with one partition for each of the agents'. For one thread."""
 
-    def __init__(self, config: Config, name: str, partitions: int) -> None:
+    def __init__(self, config: Config, name: str, partitions: int, fields: Sequence[str]) -> None:
         self.name, self.config = name, unprefixed(config)
         self._spec, self._partitions = feed_spec(config, name, partitions), partitions
         guard = guard_of(config)
         # A restore makes new events, and a partial rebuild drops some. Versions can fall by both.
-        self.history = f"{guard.ids.get(config.topic('events'))}.{guard.lossy_rebuilds}".encode()
+        history = f"{guard.ids.get(config.topic('events'))}.{guard.lossy_rebuilds}"
+        self.headers = {_HISTORY: history.encode(), _FIELDS: ",".join(fields).encode()}
         self._admin = clients.LastingAdmin(self.config)
         self._readers = ReaderPool(self.config, clients.UNDECIDED)
 
@@ -80,25 +82,36 @@ class FeedTopic:
     def last_written_ms(self, partition: int) -> int | None:
         """The time of a partition's last record; None if it is empty.
 
-        Raises :class:`TopicMismatch` unless that record derives from the present events.
+        Raises :class:`TopicMismatch` unless this feed could have written that record.
         """
         topic = self._readers.topic(self.name)
         parts = topic.scan_back(partition, *topic.range(partition), _FIRST_LOOK, _LOOK_GROWTH)
         newest_first = chain.from_iterable(reversed(list(part)) for part in parts)
         is_empty = True
         for record in islice(newest_first, _MOST_FOREIGN):
-            is_empty, history = False, headers_of(record).get(HISTORY_HEADER)
-            if history == self.history:
+            is_empty, headers = False, headers_of(record)
+            if headers.keys() >= self.headers.keys():
+                self._check_headers(headers)
                 return record.timestamp()[1]
-            if history is not None:
-                raise TopicMismatch(
-                    f"topic {self.name} has rows of another installation, or from before a "
-                    "restore-cluster or partial rebuild, so versions could fall and lost agents "
-                    "would stay. Delete the topic or pass another --to, and reset its consumers"
-                )
         if not is_empty:
             raise TopicMismatch(f"topic {self.name} has records of another app; pass another --to")
         return None
+
+    def _check_headers(self, found: Mapping[str, Any]) -> None:
+        start_anew = "delete the topic or pass another --to, and reset its consumers"
+        if found[_HISTORY] != self.headers[_HISTORY]:
+            raise TopicMismatch(
+                f"topic {self.name} has rows of another installation, or from before a "
+                "restore-cluster or partial rebuild, so versions could fall and lost agents would "
+                f"stay; {start_anew}"
+            )
+        # A forgotten option must not publish further fields, nor two instances mix their rows.
+        if found[_FIELDS] != self.headers[_FIELDS]:
+            fields = (found[_FIELDS] or b"").decode(errors="replace")
+            raise TopicMismatch(
+                f"topic {self.name} was written with --fields {fields}, so pass these. For other "
+                f"fields, {start_anew}"
+            )
 
     def _check_settings(self, cluster: ClusterMetadata) -> None:
         """Correct the settings without which rows would be lost, or erased agents stay."""

@@ -11,7 +11,7 @@ from headwater.config import Config
 from headwater.kafka.produce.writer import take_over_id
 from headwater.kafka.topics.acls import feed_group
 
-from .topic import HISTORY_HEADER, FeedTopic
+from .topic import FeedTopic
 
 FILLER_KEY = b"!erasure"
 """The key of a tombstone that means nothing. No agent has such an id."""
@@ -38,7 +38,7 @@ class PartitionWriter:
 
     def write(self, records: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Commit keys and values."""
-        headers = [(HISTORY_HEADER, self._topic.history)]
+        headers = list(self._topic.headers.items())
         with self._writer.transaction():
             for key, value in records:
                 self._writer.put(self._topic.name, self._partition, key, value, headers=headers)

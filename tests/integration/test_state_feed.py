@@ -46,6 +46,10 @@ def run(config, *arguments):
     return CliRunner().invoke(cli, arguments, env=environment(config))
 
 
+def feed_topic(config):
+    return FeedTopic(config, config.topic("states"), connect_topics(config), DEFAULT_FIELDS)
+
+
 def create_topic(config, partitions=1, **settings):
     admin, name = clients.admin(config), config.topic("states")
     settings = {key.replace("_", "."): value for key, value in settings.items()}
@@ -86,7 +90,7 @@ def test_a_change_of_lifecycle_alone_writes_a_row(config):
             await_row(config, "e", lifecycle="cancelled")
 
 
-def test_a_restart_writes_only_news_unless_the_fields_or_the_topic_are_new(config):
+def test_a_restart_writes_only_news_and_other_fields_need_a_new_topic(config):
     with headwater.connect(config) as hw, compacting(config):
         for name in "ab":
             say(hw, name, 1)
@@ -95,8 +99,8 @@ def test_a_restart_writes_only_news_unless_the_fields_or_the_topic_are_new(confi
                 compact(config)
                 await_idle(config)
         assert [key for key, _ in feed_records(config)] == ["a", "b"]
-        with feeding(config, ("messages",)):
-            await_row(config, "a", state={"messages": [1]})
+        with pytest.raises(TopicMismatch, match="--fields step,"), feeding(config):
+            pass
         TopicSet(config).delete(["states"])
         eventually(lambda: not has_topic(config), 60, "the topic is deleted")
         with feeding(config, ("messages",)):
@@ -124,7 +128,7 @@ def test_an_unprovable_agent_gets_a_row_that_says_so(config):
 
 
 def test_a_former_writer_adds_no_record_not_even_an_aborted_one(config):
-    with closing(FeedTopic(config, config.topic("states"), connect_topics(config))) as topic:
+    with closing(feed_topic(config)) as topic:
         topic.prepare()
         with closing(PartitionWriter(config, topic, 0)) as former:
             former.write([(b"a", b"1")])
@@ -137,7 +141,7 @@ def test_a_former_writer_adds_no_record_not_even_an_aborted_one(config):
 
 def test_an_idle_partition_gets_a_record_also_across_restarts(config):
     config = config.with_(snapshots_keep="1h", erase_within="9h")
-    with closing(FeedTopic(config, config.topic("states"), connect_topics(config))) as topic:
+    with closing(feed_topic(config)) as topic:
         topic.prepare()
         assert described_settings(config, "states")["max.compaction.lag.ms"].value == "3600000"
 
@@ -147,8 +151,8 @@ def test_an_idle_partition_gets_a_record_also_across_restarts(config):
             return [key for key, _ in feed_records(config)]
 
         assert restart() == []
-        header, then_ms = {"headwater.history": topic.history}, int(time.time() - 1900) * 1000
-        produce(config, "states", b"a", None, headers=header, timestamp=then_ms)
+        then_ms = int(time.time() - 1900) * 1000
+        produce(config, "states", b"a", None, headers=topic.headers, timestamp=then_ms)
         assert restart() == restart() == ["a", "!erasure"]
 
 

@@ -14,7 +14,7 @@ from headwater.recovery.state_stream import reader
 from streams.rebuild import job, rebuild
 from tests.support.clusters import fresh_config
 from tests.support.damage import erase_partition
-from tests.support.processes import eventually
+from tests.support.processes import await_logged, eventually
 from tests.support.rebuilding import compact, lose, produce, say
 from tests.support.stage import compacting
 
@@ -161,6 +161,19 @@ def test_without_a_compactor_it_does_not_pretend_to_have_ended(config):
         for group in ("", "a/b", None):
             with pytest.raises(ConfigError, match="group"):
                 hw.states(group=group)
+
+
+def test_a_reader_warns_if_the_compactor_stops_later(config, caplog):
+    with ThreadPoolExecutor(1) as pool:
+        with headwater.connect(config.with_(max_compactor_lag="1s")) as hw:
+            say(hw, "a", 1)
+            compact(config)
+            items = hw.states(group="g")
+            assert next(items).version == 1
+            waiting = pool.submit(next, items)
+            say(hw, "a", 2)
+            await_logged(caplog, "no compactor runs")
+        assert isinstance(waiting.exception(60), SessionClosed)
 
 
 @pytest.mark.long

@@ -107,7 +107,7 @@ def group_items(recovery: Recovery, request: StatesRequest, check: Callable[[], 
     """The items of one member of a group. Each is done once the caller asks for the next."""
     group = states_group(recovery.config, request.group)
     with closing(StateReader(recovery, group, kinds=request.kinds)) as reader:
-        idleness = _Idleness(recovery, reader, request.timeout_s)
+        timeout = _Timeout(recovery, reader, request.timeout_s)
         while True:
             check()
             check_cancelled()
@@ -117,49 +117,40 @@ def group_items(recovery: Recovery, request: StatesRequest, check: Callable[[], 
                     for item in reader.items(partition):
                         yield item
                         reader.finish(partition, item)
-                        idleness.reset()
+                        timeout.reset()
                         reader.tend()
                 except RetryableError as error:
                     reader.retry(partition, error)
-            if idleness.has_ended():
+            if timeout.has_passed():
                 return
 
 
-class _Idleness:
-    """Decides when an iterator without items ends, and notices that no compactor feeds it."""
+class _Timeout:
+    """Decides when an iterator without further items ends."""
 
     def __init__(self, recovery: Recovery, reader: StateReader, timeout_s: float) -> None:
-        self._reader, self._timeout_s = reader, timeout_s
-        self._max_lag_s = recovery.config.max_compactor_lag.total_seconds()
-        self._events_ends = {n: recovery.events_end(n) for n in range(recovery.partitions)}
+        self._recovery, self._reader, self._timeout_s = recovery, reader, timeout_s
+        self._events_ends: dict[int, int] = {}
         """The changes that were made before the iterator began lie below these offsets."""
-        self._has_checked_compactor = False
+        if timeout_s < math.inf:
+            self._events_ends = {n: recovery.events_end(n) for n in range(recovery.partitions)}
         self._since_s = time.monotonic()
 
     def reset(self) -> None:
         """An item was handled."""
         self._since_s = time.monotonic()
 
-    def has_ended(self) -> bool:
-        """Raises :class:`Unavailable` if it would have, but for the compactor."""
+    def has_passed(self) -> bool:
+        """Raises :class:`Unavailable` if the compactor holds earlier changes back for too long."""
         idle_s = time.monotonic() - self._since_s
-        has_timed_out, is_late = idle_s >= self._timeout_s, idle_s >= self._max_lag_s
-        if not (has_timed_out or (is_late and not self._has_checked_compactor)):
+        if idle_s < self._timeout_s:
             return False
         try:
-            behind = self._reader.uncompacted(self._events_ends)
-            if has_timed_out and not behind:
+            if not (problem := self._reader.compactor_problem(self._events_ends)):
                 return self._reader.is_at_end()
         except RetryableError as error:
             log.warning("%s; trying again", error)
             return False
-        self._has_checked_compactor |= is_late
-        if behind and is_late:
-            problem = (
-                f"changes in events{behind} have not reached the index in {idle_s:.0f} s, and "
-                "hw.states reads only that; run `headwater compact` or `headwater up`"
-            )
-            if has_timed_out:
-                raise Unavailable(problem)
-            log.warning("%s", problem)
+        if idle_s >= self._recovery.config.max_compactor_lag.total_seconds():
+            raise Unavailable(problem)
         return False

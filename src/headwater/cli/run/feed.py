@@ -29,8 +29,9 @@ def feed(to: str | None, fields: tuple[str, ...], plaintext: bool, schema: bool)
 
     The topic is compacted, and has one row for each agent, with its id as the key. A deletion
     writes a tombstone. It needs the compactor, and creates its topic if that is missing. Any
-    number of instances with the same options share the partitions. With other --fields than
-    before, it writes all rows again.
+    number of instances with the same options share the partitions. A topic keeps the fields
+    with which it was first written. If you delete it, the feed writes all rows again, and you must
+    reset its consumers.
     """
     try:
         chosen = apps.feed_rows.as_fields(fields)

@@ -706,7 +706,7 @@ def _feeds(config: Config) -> Iterator[CheckResult]:
             yield _ok("feed", f"{feed.topic}: running, lag {lag}", **details)
         else:
             message = f"{feed.topic}: stopped, lag {lag}; its rows get old, and erased agents stay"
-            advice = f"run `headwater feed --to {feed.topic}` as before, or delete that topic"
+            advice = f"run `headwater feed --to {feed.topic}` with its options, or delete the topic"
             yield _problem("feed", message, advice, **details)
     if not is_complete:
         yield _warning("feed", "not all brokers have answered", "run `headwater doctor` again")

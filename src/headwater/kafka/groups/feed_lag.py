@@ -4,17 +4,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from confluent_kafka import (
-    ConsumerGroupState,
-    ConsumerGroupTopicPartitions,
-    KafkaError,
-    KafkaException,
-)
+from confluent_kafka import ConsumerGroupState, KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient
 
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.kafka.errors import mapped
+from headwater.kafka.groups.coordinator import committed_offsets
 from headwater.kafka.offsets import LATEST, list_offsets
 from headwater.kafka.topics.acls import feed_group
 
@@ -68,8 +64,5 @@ def _offsets(
     index = config.topic("index")
     numbers = admin.list_topics(index, timeout_s).topics[index].partitions.keys()
     ends = list_offsets(admin, index, numbers, LATEST, timeout_s, committed=True)
-    asked = admin.list_consumer_group_offsets(
-        [ConsumerGroupTopicPartitions(group)], request_timeout=timeout_s
-    )
-    places = asked[group].result().topic_partitions
-    return {each.partition: each.offset for each in places if each.offset >= 0}, ends
+    places = committed_offsets(config, group, timeout_s)
+    return {each.partition: each.offset for each in places}, ends

@@ -5,17 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from confluent_kafka import (
-    ConsumerGroupState,
-    ConsumerGroupTopicPartitions,
-    KafkaException,
-    TopicPartition,
-)
+from confluent_kafka import ConsumerGroupState, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.kafka.errors import mapped
+from headwater.kafka.groups.coordinator import committed_offsets
 from headwater.kafka.offsets import EARLIEST, LATEST, told_offsets
 from headwater.kafka.topics.acls import source_group
 
@@ -42,16 +38,10 @@ def source_lags(
         listed = admin.list_consumer_groups(request_timeout=timeout_s).result()
     groups = (e for e in listed.valid if not unread_only or e.state is ConsumerGroupState.EMPTY)
     names = [each.group_id for each in groups if each.group_id.startswith(prefix)]
-    answers = {
-        name: admin.list_consumer_group_offsets(
-            [ConsumerGroupTopicPartitions(name)], request_timeout=timeout_s
-        )[name]
-        for name in names
-    }
     found, committed, is_complete = GroupLags(), {}, not listed.errors
-    for name, answer in answers.items():
+    for name in names:
         try:
-            places = [each for each in answer.result().topic_partitions if each.offset >= 0]
+            places = committed_offsets(config, name, timeout_s)
             if places and name.endswith(f".{(topic := places[0].topic)}"):
                 source = name[len(prefix) : -len(topic) - 1], topic
                 lags = found[source] = {}

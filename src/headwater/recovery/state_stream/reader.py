@@ -87,6 +87,9 @@ class StateReader:
         self._followed: dict[int, _Followed] = {}
         self._tend_s = -math.inf
         self._retry_deferred_s = time.monotonic() + _RETRY_DEFERRED_S
+        self._watch_s = -math.inf
+        self._events_ends: dict[int, int] = {}
+        """The ends of ``events`` at the last look at the compactor."""
         with ExitStack() as opened:
             self._consumer = AssignedConsumer(config, clients.FOLLOWING, _DOING)
             opened.callback(self._consumer.close)
@@ -144,6 +147,7 @@ class StateReader:
         self.membership.poll()
         try:
             self._follow_assigned()
+            self._watch_compactor()
         except RetryableError as error:
             log.warning("%s: %s; trying again", self._group, error)
         self._tend_s = time.monotonic() + _TEND_S
@@ -182,10 +186,16 @@ class StateReader:
             followed.cursor.retry()
             followed.problem, followed.retry_s = str(error), time.monotonic() + _RETRY_S
 
-    def uncompacted(self, events_ends: dict[int, int]) -> list[int]:
-        """This reader's partitions in which the compactor has not reached these offsets."""
-        lookup = self._recovery.lookup
-        return [n for n in self._followed if lookup(n, POSITION_KEY).position < events_ends[n]]
+    def compactor_problem(self, events_ends: dict[int, int]) -> str:
+        """Empty if the compactor has reached these offsets in this reader's partitions."""
+        lookup, numbers = self._recovery.lookup, sorted(self._followed.keys() & events_ends.keys())
+        behind = [n for n in numbers if lookup(n, POSITION_KEY).position < events_ends[n]]
+        if not behind:
+            return ""
+        return (
+            f"{self._group} gets no changes from events{behind}, since no compactor runs or it is "
+            "far behind; run `headwater compact` or `headwater up`"
+        )
 
     def is_at_end(self) -> bool:
         """Whether this member has all of its partitions, and has taken every record in them."""
@@ -196,6 +206,15 @@ class StateReader:
         if len(self._followed) == self._recovery.partitions:
             return True
         return self.membership.is_settled() and not self._unfollowed()
+
+    def _watch_compactor(self) -> None:
+        """Without a compactor, the index looks as if no agent changed."""
+        if not self._followed or time.monotonic() < self._watch_s:
+            return
+        self._watch_s = time.monotonic() + self._recovery.config.max_compactor_lag.total_seconds()
+        if problem := self.compactor_problem(self._events_ends):
+            log.warning("%s", problem)
+        self._events_ends = {number: self._recovery.events_end(number) for number in self._followed}
 
     def _read(self, partition: int, followed: _Followed) -> Iterator[StateItem]:
         cursor = followed.cursor
