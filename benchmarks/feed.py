@@ -31,18 +31,23 @@ TARGETS = {
     "cpu_vs_compactor": Target(at_most=2),
     "row_delay_ms": Target(at_most=1000),
     "memory_growth": Target(at_most=1.1),
+    "peak_memory_growth": Target(at_most=1.1),
     "idle_cpu_share": Target(at_most=0.01),
     "fields_bytes_growth": Target(at_most=1.1),
 }
+_EARLIER_CHANGES = 15
+"""The feed applies each agent's increments, so agents with only a full snapshot would be cheap."""
 _TICK_S = 0.05
 _PATIENCE_S = 600
 _NOTES = (
     f"{PARTITIONS} partitions and default settings; a state is a list of messages of "
     f"{MESSAGE_BYTES} bytes, and a change replaces one and raises the step",
+    f"before a load, an agent has {_EARLIER_CHANGES} changes in increments on average",
     "CPU: each service's whole process, from a warm start until the last row of the load",
     "cpu_vs_compactor and row_delay_ms are those of the worst load with states of 10 kB",
     "delay: from when a consumer receives an agent's index entry until it receives that row",
-    "memory: the feed's peak resident size while it writes the first row of each agent of 1 kB",
+    "memory: the feed's resident size after it has written the first row of each agent of 1 kB, "
+    "and its peak meanwhile; idle CPU is that of the time right after those rows",
 )
 
 
@@ -88,13 +93,18 @@ def run(*, quick: bool) -> Report:
                 row_delay_ms=max(each["row_delay_ms"] for each in small),
                 fields_bytes_growth=narrow["large"] / narrow["slow"],
             )
-        peaks = []
+        peaks, settled = [], []
         for agents in fleets:
             say(f"a fleet of {agents:,}")
             result = measure_fleet(kafka, agents, idle_s=5 if quick else 60)
             report.add_side(f"headwater {agents} agents", result)
             peaks.append(result["peak_mb"])
-        report.add(memory_growth=peaks[1] / peaks[0], idle_cpu_share=result["idle_cpu_share"])
+            settled.append(result["idle_mb"])
+        report.add(
+            memory_growth=settled[1] / settled[0],
+            peak_memory_growth=peaks[1] / peaks[0],
+            idle_cpu_share=result["idle_cpu_share"],
+        )
     return report
 
 
@@ -202,6 +212,8 @@ def measure_load(kafka: Cluster, load: FeedLoad, load_s: float) -> dict[str, flo
         compactor = ours.start("compactor", "compact")
         with ours.watch("index", "states") as watch:
             feed = ours.start("feed", "feed")
+            watch.await_newest(ours.chains)
+            ours.change(_EARLIER_CHANGES * load.agents)
             watch.await_newest(ours.chains)
             watch.forget()
             versions = [chain.version for chain in ours.chains]

@@ -37,6 +37,8 @@ _RETRY_S = 2.0
 _TRANSACTION_BYTES = 2 << 20
 _TRANSACTION_S = 1.0
 """Rows are committed once they have this size, or the first has waited for so long."""
+_READ_AHEAD = {"queued.max.messages.kbytes": 1024, "fetch.message.max.bytes": 256 << 10}
+"""A read needs only some of the records that follow its first one, so more would be wasted."""
 
 _Row = tuple[StateItem, bytes | None, RowError | None]
 
@@ -64,6 +66,7 @@ class Feed:
             stack.callback(topic.close)
             topic_id = topic.prepare()
             recovery = stack.enter_context(closing(Recovery(config, partitions)))
+            recovery.scans.tune(_READ_AHEAD)
             survey = stack.enter_context(closing(OffsetSurvey(config)))
             stack.callback(lambda: self._release(list(self._writers)))
             # If the topic was created again, the group begins again with all agents.
@@ -93,7 +96,7 @@ class Feed:
                     self._retry_s.pop(partition, None)
                 if partition in due:
                     self._copy(reader, partition, stop)
-                self._writers[partition].close_idle_segment()
+                self._writers[partition].tend()
             except (RetryableError, *NEEDS_NEW_WRITER) as error:
                 self._release([partition])
                 self._retry_s[partition] = time.monotonic() + _RETRY_S
@@ -103,6 +106,7 @@ class Feed:
         """Write the rows of the next agents that are due. No read happens in a transaction, so a
         slow one cannot make it time out.
         """
+        self._writers[partition].take_over()
         rows: list[_Row] = []
         size_bytes, began_s = 0, time.monotonic()
         for item in reader.items(partition):

@@ -18,8 +18,10 @@ from headwater.errors import Conflict, TopicMismatch
 from headwater.kafka import clients
 from headwater.kafka.errors import NEEDS_NEW_WRITER
 from headwater.kafka.groups.feed_lag import read_feeds
+from headwater.kafka.produce.writer import take_over_id
 from headwater.kafka.topics.setup import connect_fleet, connect_topics, described_settings
 from headwater.upgrade.topic_set import TopicSet
+from streams.feed import writer as feed_writer
 from streams.feed.rows import DEFAULT_FIELDS, row_schema
 from streams.feed.topic import FeedTopic
 from streams.feed.writer import PartitionWriter
@@ -139,6 +141,17 @@ def test_a_former_writer_adds_no_record_not_even_an_aborted_one(config):
     assert feed_records(config) == [("a", 1), ("a", None)]
 
 
+def test_an_idle_feed_disconnects_its_producers_and_still_writes(config, monkeypatch):
+    taken = []
+    monkeypatch.setattr(feed_writer, "_IDLE_S", 0)
+    monkeypatch.setattr(feed_writer, "take_over_id", lambda *a: taken.append(a) or take_over_id(*a))
+    with headwater.connect(config) as hw, compacting(config), feeding(config):
+        for version in (1, 2):
+            say(hw, "a", version)
+            await_row(config, "a", version=version)
+    assert len(taken) >= 2
+
+
 def test_an_idle_partition_gets_a_record_also_across_restarts(config):
     config = config.with_(snapshots_keep="1h", erase_within="9h")
     with closing(feed_topic(config)) as topic:
@@ -147,7 +160,7 @@ def test_an_idle_partition_gets_a_record_also_across_restarts(config):
 
         def restart():
             with closing(PartitionWriter(config, topic, 0)) as writer:
-                writer.close_idle_segment()
+                writer.tend()
             return [key for key, _ in feed_records(config)]
 
         assert restart() == []

@@ -9,9 +9,11 @@ import pytest
 import headwater
 from headwater import ConfigError, Migrations, Unprovable
 from headwater.errors import SessionClosed, Unavailable, UpgradeFailed
+from headwater.log.snapshots import integrity
 from headwater.recovery import Recovery
 from headwater.recovery.state_stream import reader
 from streams.rebuild import job, rebuild
+from streams.snapshots import Timing
 from tests.support.clusters import fresh_config
 from tests.support.damage import erase_partition
 from tests.support.processes import await_logged, eventually
@@ -52,6 +54,24 @@ def test_a_group_begins_with_all_agents_and_then_gets_only_news(hw, config):
         assert drain(hw) == [("a", 3, [1]), ("b", 2, None)]
     # The index still has the erased agent's older entry, and its snapshot exists.
     assert drain(hw, "new") == [("a", 3, [1]), ("b", 2, None), ("c", 1, [1])]
+
+
+def test_a_busy_agent_has_its_true_state_through_merges_and_restores(hw, config, monkeypatch):
+    merged, apply_after = [], integrity._apply_after
+    monkeypatch.setattr(integrity, "_apply_after", lambda *a: merged.append(apply_after(*a)))
+    with compacting(config, timing=Timing(commit_s=0.02)), hw.agent("a") as agent:
+        items, seen = hw.states(group="g"), []
+        for number in range(20):
+            if number == 12:
+                agent.restore(3)
+            with agent.change() as state:
+                state.messages.append("x" * 5000 if number == 0 else {"number": number})
+            item = next(each for each in items if each.version == agent.version)
+            seen.append((item, hw.recover("a").state_hash))
+        items.close()
+    # Only now, since a later item must not have changed an earlier one.
+    assert [item.recovered.state_hash for item, _ in seen] == [true for _, true in seen]
+    assert merged
 
 
 def test_an_item_is_done_only_when_the_next_is_asked_for(hw, config):

@@ -321,9 +321,14 @@ def recover_partition(
 
 
 def recover_indexed(
-    recovery: Recovery, partition: int, entries: Mapping[bytes, IndexEntry], position: int
+    recovery: Recovery,
+    partition: int,
+    entries: Mapping[bytes, IndexEntry],
+    position: int,
+    known: Mapping[bytes, FoldedAgent],
 ) -> Iterator[Recovered | Failed]:
-    """Recover agents as of their index entries, without tails. ``position`` is the compactor's.
+    """Recover agents as of their index entries, without tails. ``position`` is the compactor's,
+    and ``known`` has earlier versions of some agents, as :func:`verify_records` takes them.
 
     An agent whose entry was replaced meanwhile may be recovered from the newer one. Only damage
     to one agent yields a :class:`Failed`. Other errors, such as an outage, are raised.
@@ -333,7 +338,9 @@ def recover_indexed(
     def results() -> Iterator[Recovered | Failed]:
         with suppress(Unprovable):  # the oldest snapshots were deleted
             for agents in read_chains(recovery, partition, entries):
-                unread.difference_update(agent.key for agent in agents)
+                for agent in agents:
+                    unread.remove(agent.key)
+                    agent.known = known.get(agent.key)
                 portion = _Portion(partition=partition, end=position, agents=agents)
                 yield from _recover_portion(
                     recovery, portion, asked_for=True, missing_ok=True, until=position
@@ -357,6 +364,7 @@ class ReadAgent:
     """Why its index entry or its partition cannot be read."""
     values: dict[int, bytes] = field(default_factory=dict)
     tail: Sequence[Message] = ()
+    known: FoldedAgent | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -540,7 +548,7 @@ def _verify_snapshots(
     verified = None
     with suppress(LookupError, ValueError, *VERIFICATION_ERRORS):
         records = [read.values[pointer.offset] for pointer in entry.snapshots]
-        verified = verify_records(records, entry)
+        verified = verify_records(records, entry, read.known)
     if verified is None:
         snapshots = recovery.snapshots(partition, values=read.values).read_chain(entry)
         verified = verify_chain(snapshots, entry), snapshots[-1].created_at

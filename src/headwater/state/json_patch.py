@@ -17,6 +17,8 @@ from headwater.state.tagged import to_tagged
 from headwater.state.values.conversion import NO_TYPES
 from headwater.state.values.tags import MARK
 
+_ESCAPED = ("$", MARK)
+
 
 def json_patch(ops: Iterable[Op]) -> list[dict[str, Any]]:
     """The JSON Patch for the operations of a patch, which must have applied successfully."""
@@ -55,10 +57,15 @@ def _operation(name: str, path: str, value: Any) -> dict[str, Any]:
 
 def json_value(stored: Any) -> Any:
     """The JSON for a stored value, in the form that these patches use."""
-    if type(stored) is str and stored.isascii():  # most values
-        return stored
     if type(stored) is dict:
-        return {_key(key): json_value(item) for key, item in stored.items()}
+        converted = {}
+        for key, item in stored.items():
+            # A feed converts whole states, so plain keys and texts are spared their calls.
+            name = _key(key) if key.startswith(_ESCAPED) else key
+            converted[name] = item if type(item) is str and item.isascii() else json_value(item)
+        return converted
+    if type(stored) is str and stored.isascii():
+        return stored
     if type(stored) is list:
         return [json_value(item) for item in stored]
     return to_tagged(NO_TYPES.load(stored))
@@ -66,7 +73,7 @@ def json_value(stored: Any) -> Any:
 
 def _key(stored: str) -> str:
     """The JSON key for a stored key. A tag becomes ``$``, and a leading ``$`` is doubled."""
-    if stored.startswith(("$", MARK)):
+    if stored.startswith(_ESCAPED):
         return f"${stored.removeprefix(MARK)}"
     return stored
 

@@ -233,9 +233,14 @@ def verify_chain(chain: Iterable[Snapshot], entry: IndexEntry) -> FoldedAgent:
     return agent
 
 
-def verify_records(records: Sequence[bytes], entry: IndexEntry) -> tuple[FoldedAgent, int] | None:
+def verify_records(
+    records: Sequence[bytes], entry: IndexEntry, known: FoldedAgent | None = None
+) -> tuple[FoldedAgent, int] | None:
     """Like :func:`verify_chain`, but for undecoded records, in two thirds of the time. Also returns
     the ``created_at`` of the last record.
+
+    ``known`` is a verified version since the same full snapshot. All records are still checked, but
+    only the later patches are applied, to ``known`` itself.
 
     If the records have another form or fail a check, this returns None, or raises one of
     ``VERIFICATION_ERRORS``, LookupError or ValueError. Call ``verify_chain`` then, to learn the
@@ -254,20 +259,36 @@ def verify_records(records: Sequence[bytes], entry: IndexEntry) -> tuple[FoldedA
             return None
         if agent is None:  # the full snapshot
             hashes_at = encoding.hashes_at(record)
-            document = decode(payload)
-            if type(document) is not dict:
-                return None
-            _, inapplicable = encoding.made_at(record, hashes_at)
-            agent = FoldedAgent(entry.head, document, inapplicable)
+            agent = known or _full_agent(record, payload, hashes_at, entry)
         else:
             # An increment must contain the hash at which the previous record ends.
             hashes_at = record.index(chain_hash)
-            _apply_payload(agent, payload)
+            if known is None or known.head.version <= pointer.from_version:
+                _apply_payload(agent, payload)
+            elif known.head.version < pointer.to_version:  # it was merged with a later increment
+                _apply_after(known, payload, pointer)
         chain_hash = record[hashes_at + HASH_BYTES : hashes_at + 2 * HASH_BYTES]
     if agent is None or chain_hash != entry.snapshot_hash:
         return None
+    agent.head = entry.head
     created_at, _ = encoding.made_at(record, hashes_at)
     return agent, created_at
+
+
+def _full_agent(record: bytes, payload: memoryview, at: int, entry: IndexEntry) -> FoldedAgent:
+    document = decode(payload)
+    if type(document) is not dict:
+        raise ValueError("a full snapshot has no document")
+    _, inapplicable = encoding.made_at(record, at)
+    return FoldedAgent(entry.head, document, inapplicable)
+
+
+def _apply_after(agent: FoldedAgent, payload: memoryview, pointer: encoding.Pointer) -> None:
+    """Apply the patches of an increment that follow the agent's version."""
+    patches = decode(payload)
+    if type(patches) is not list or len(patches) != pointer.to_version - pointer.from_version:
+        raise ValueError("an increment does not have one patch for each version")
+    apply_all(agent, patches[agent.head.version - pointer.from_version :])
 
 
 def check_head(entry: IndexEntry) -> None:

@@ -73,6 +73,10 @@ class IndexCursor:
             self._taken.setdefault(key, self.waiting.pop(key))
         return keys
 
+    def is_recent(self, agent_id: str) -> bool:
+        """Whether the agent is among the last ones that were delivered."""
+        return agent_id in self._delivered
+
     def is_news(self, item: StateItem) -> bool:
         """Whether an item may differ from the agent's last one."""
         return self._delivered.get(item.agent_id) != _Fingerprint.of(item)

@@ -24,6 +24,7 @@ from headwater.kafka.consume.reader import OUT_OF_RANGE
 from headwater.kafka.errors import is_retryable, to_headwater
 from headwater.kafka.groups.membership import Membership
 from headwater.kafka.offsets import offset_of
+from headwater.log.fold import FoldedAgent
 from headwater.log.snapshots.encoding import IndexEntry
 from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.recovery.bulk import recover_indexed
@@ -31,19 +32,23 @@ from headwater.recovery.index import IndexPartition
 from headwater.recovery.recover import Failed, Recovery
 from headwater.recovery.state_stream.cursor import IndexCursor
 from headwater.recovery.state_stream.items import UNKNOWN_VERSION, StateItem, item_for, needs_state
+from headwater.recovery.state_stream.known_states import KnownStates
 
 log = logging.getLogger("headwater.states")
 
 _DOING = "following the index"
-_BATCH = 1000
+_BATCH = 500
 """So many agents of a partition are looked up together."""
-_MOST_WAITING = 10_000
+_MOST_WAITING = 3000
 """While so many agents wait, no further records are read."""
+_KNOWN_BYTES = 32 << 20
 _TEND_S = 1.0
 """How often a reader commits its offsets and takes in changes of its group."""
 _RETRY_S = 2.0
 _RETRY_DEFERRED_S = 60.0
 _LAST_COMMIT_S = 5.0
+# The records of the index are small, and the client needs a kilobyte for each.
+_INDEX_TUNING = clients.FOLLOWING | {"fetch.message.max.bytes": 16 << 10}
 # A slow handler is not dead. With the default of five minutes, its item would be repeated for ever.
 _GROUP_TUNING = {"max.poll.interval.ms": 86_400_000}
 
@@ -85,13 +90,14 @@ class StateReader:
         self._topic = config.topic("index")
         self._scope = f"{recovery.guard.ids.get(self._topic)} {scope}"
         self._followed: dict[int, _Followed] = {}
+        self._known = KnownStates(_KNOWN_BYTES)
         self._tend_s = -math.inf
         self._retry_deferred_s = time.monotonic() + _RETRY_DEFERRED_S
         self._watch_s = -math.inf
         self._events_ends: dict[int, int] = {}
         """The ends of ``events`` at the last look at the compactor."""
         with ExitStack() as opened:
-            self._consumer = AssignedConsumer(config, clients.FOLLOWING, _DOING)
+            self._consumer = AssignedConsumer(config, _INDEX_TUNING, _DOING)
             opened.callback(self._consumer.close)
             self.membership = Membership(
                 config, group, "index", revoked=self._drop, tuning=_GROUP_TUNING
@@ -222,21 +228,27 @@ class StateReader:
         index = self._look_up(partition, followed, keys)
         entries: dict[bytes, IndexEntry] = {}
         unread: dict[bytes, StateItem] = {}
+        known: dict[bytes, FoldedAgent] = {}
         for key in keys:
             entry, item = self._indexed(index, key)
             if item is None or not cursor.is_news(item):
                 cursor.skip(key)
             elif entry is not None and needs_state(item):
                 entries[key], unread[key] = entry, item
+                if (earlier := self._known.pop(key, entry)) is not None:
+                    known[key] = earlier
             else:
+                self._known.pop(key, None)
                 yield item
-        for found in recover_indexed(self._recovery, partition, entries, index.next_offset):
+        for found in recover_indexed(self._recovery, partition, entries, index.next_offset, known):
             key = found.agent_id.encode()
             if isinstance(found, Failed):
                 if isinstance(found.error, RetryableError):  # a backup may prove the state later
                     cursor.defer(key)
                 yield replace(unread[key], error=found.error)
             elif found.head == entries[key].head:
+                if cursor.is_recent(found.agent_id):  # a pass over all agents keeps none
+                    self._known.put(key, entries[key], found.agent)
                 yield replace(unread[key], recovered=found)
             else:  # the entry was replaced meanwhile, by a record that makes the agent due again
                 cursor.skip(key)
