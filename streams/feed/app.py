@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from headwater.config import Config
 from headwater.errors import ConfigError
@@ -33,5 +34,11 @@ def run(
         )
     feed, monitor = Feed(config, to, fields), Monitor(config, "feed")
     monitor.watch(feed)
+
+    def work(stopping: threading.Event) -> None:
+        # On the main thread, `with_headers` would start a thread for each record.
+        with ThreadPoolExecutor(1, "headwater-feed") as pool:
+            pool.submit(feed.run, stopping).result()
+
     # A role of its own would change the format of heartbeats. Its consumer group shows its health.
-    serve(config, ProcessRole.CLIENT, feed.run, monitor, stop)
+    serve(config, ProcessRole.CLIENT, work, monitor, stop)

@@ -58,7 +58,12 @@ def test_a_group_begins_with_all_agents_and_then_gets_only_news(hw, config):
 
 def test_a_busy_agent_has_its_true_state_through_merges_and_restores(hw, config, monkeypatch):
     merged, apply_after = [], integrity._apply_after
-    monkeypatch.setattr(integrity, "_apply_after", lambda *a: merged.append(apply_after(*a)))
+
+    def noting(agent, payload, pointer):
+        merged.append(pointer.from_version < agent.head.version)
+        apply_after(agent, payload, pointer)
+
+    monkeypatch.setattr(integrity, "_apply_after", noting)
     with compacting(config, timing=Timing(commit_s=0.02)), hw.agent("a") as agent:
         items, seen = hw.states(group="g"), []
         for number in range(20):
@@ -71,7 +76,7 @@ def test_a_busy_agent_has_its_true_state_through_merges_and_restores(hw, config,
         items.close()
     # Only now, since a later item must not have changed an earlier one.
     assert [item.recovered.state_hash for item, _ in seen] == [true for _, true in seen]
-    assert merged
+    assert set(merged) == {True, False}
 
 
 def test_an_item_is_done_only_when_the_next_is_asked_for(hw, config):

@@ -5,7 +5,7 @@ number. The feed removes the file at that point, and sends itself the signal. Th
 `feed.rows_sent` is in an open transaction whose rows the broker has stored.
 """
 
-import os
+import signal
 import sys
 from pathlib import Path
 
@@ -22,7 +22,7 @@ def reached(place):
     if fault.exists():
         number = int(fault.read_text())
         fault.unlink()
-        os.kill(os.getpid(), number)
+        signal.raise_signal(number)
 
 
 def send_and_commit(writer):

@@ -21,6 +21,7 @@ from itertools import chain, islice, pairwise
 from typing import NamedTuple
 
 from confluent_kafka import Message
+from msgspec import structs
 
 from headwater.concurrency.clock import wall_ms
 from headwater.diagnostics.tracing import span
@@ -59,6 +60,7 @@ from headwater.log.snapshots.full_and_incremental import snapshot_key
 from headwater.log.snapshots.integrity import (
     VERIFICATION_ERRORS,
     check_time,
+    pointers_after,
     verify_chain,
     verify_records,
 )
@@ -334,13 +336,17 @@ def recover_indexed(
     to one agent yields a :class:`Failed`. Other errors, such as an outage, are raised.
     """
     unread = set(entries)
+    wanted = {
+        key: structs.replace(entry, snapshots=pointers_after(entry, known.get(key)))
+        for key, entry in entries.items()
+    }
 
     def results() -> Iterator[Recovered | Failed]:
         with suppress(Unprovable):  # the oldest snapshots were deleted
-            for agents in read_chains(recovery, partition, entries):
+            for agents in read_chains(recovery, partition, wanted):
                 for agent in agents:
                     unread.remove(agent.key)
-                    agent.known = known.get(agent.key)
+                    agent.entry, agent.known = entries[agent.key], known.get(agent.key)
                 portion = _Portion(partition=partition, end=position, agents=agents)
                 yield from _recover_portion(
                     recovery, portion, asked_for=True, missing_ok=True, until=position
@@ -547,7 +553,7 @@ def _verify_snapshots(
     # what is missing, and raises the error that counts.
     verified = None
     with suppress(LookupError, ValueError, *VERIFICATION_ERRORS):
-        records = [read.values[pointer.offset] for pointer in entry.snapshots]
+        records = [read.values[pointer.offset] for pointer in pointers_after(entry, read.known)]
         verified = verify_records(records, entry, read.known)
     if verified is None:
         snapshots = recovery.snapshots(partition, values=read.values).read_chain(entry)

@@ -239,8 +239,8 @@ def verify_records(
     """Like :func:`verify_chain`, but for undecoded records, in two thirds of the time. Also returns
     the ``created_at`` of the last record.
 
-    ``known`` is a verified version since the same full snapshot. All records are still checked, but
-    only the later patches are applied, to ``known`` itself.
+    ``known`` is a verified version since the same full snapshot. ``records`` are then those of
+    :func:`pointers_after`, and their later patches are applied to ``known`` itself.
 
     If the records have another form or fail a check, this returns None, or raises one of
     ``VERIFICATION_ERRORS``, LookupError or ValueError. Call ``verify_chain`` then, to learn the
@@ -251,21 +251,22 @@ def verify_records(
     record = b""
     hashes_at = 0  # where `record` has its `from_hash`, which its `to_hash` follows
     # For speed, this searches the bytes for the expected hashes instead of decoding the fields.
-    for record, pointer in zip(records, entry.snapshots, strict=True):
+    for record, pointer in zip(records, pointers_after(entry, known), strict=True):
         # The payload is the last field, and the index has its size.
         payload_at = len(record) - pointer.size
         payload = memoryview(record)[payload_at:]
         if payload_at < 0 or sha256(payload).digest() not in record:  # the checksum
             return None
-        if agent is None:  # the full snapshot
-            hashes_at = encoding.hashes_at(record)
-            agent = known or _full_agent(record, payload, hashes_at, entry)
-        else:
+        if agent is not None:
             # An increment must contain the hash at which the previous record ends.
             hashes_at = record.index(chain_hash)
-            if known is None or known.head.version <= pointer.from_version:
-                _apply_payload(agent, payload)
-            elif known.head.version < pointer.to_version:  # it was merged with a later increment
+            _apply_payload(agent, payload)
+        elif known is None:  # the full snapshot
+            hashes_at = encoding.hashes_at(record)
+            agent = _full_agent(record, payload, hashes_at, entry)
+        else:
+            hashes_at, agent = encoding.hashes_at(record), known
+            if known.head.version < pointer.to_version:
                 _apply_after(known, payload, pointer)
         chain_hash = record[hashes_at + HASH_BYTES : hashes_at + 2 * HASH_BYTES]
     if agent is None or chain_hash != entry.snapshot_hash:
@@ -273,6 +274,16 @@ def verify_records(
     agent.head = entry.head
     created_at, _ = encoding.made_at(record, hashes_at)
     return agent, created_at
+
+
+def pointers_after(entry: IndexEntry, known: FoldedAgent | None) -> tuple[encoding.Pointer, ...]:
+    """The snapshots that lead from a known version, or else from nothing, to an entry's head. The
+    last one is always among them, since it has the hash of that head.
+    """
+    if known is None:
+        return entry.snapshots
+    later = tuple(each for each in entry.snapshots if each.to_version > known.head.version)
+    return later or entry.snapshots[-1:]
 
 
 def _full_agent(record: bytes, payload: memoryview, at: int, entry: IndexEntry) -> FoldedAgent:
@@ -284,7 +295,9 @@ def _full_agent(record: bytes, payload: memoryview, at: int, entry: IndexEntry) 
 
 
 def _apply_after(agent: FoldedAgent, payload: memoryview, pointer: encoding.Pointer) -> None:
-    """Apply the patches of an increment that follow the agent's version."""
+    """Apply the patches of an increment that follow the agent's version. A merged increment also
+    has earlier ones.
+    """
     patches = decode(payload)
     if type(patches) is not list or len(patches) != pointer.to_version - pointer.from_version:
         raise ValueError("an increment does not have one patch for each version")
