@@ -31,8 +31,8 @@ from .writer import PartitionWriter
 
 log = logging.getLogger("headwater.feed")
 
-_POLL_S = 0.5
-_SURVEY_S = 5.0
+_POLL_S = 1.0
+_SURVEY_S = 10.0
 _RETRY_S = 2.0
 _TRANSACTION_BYTES = 2 << 20
 _TRANSACTION_S = 1.0

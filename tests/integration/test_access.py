@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import (
     AclBinding,
@@ -24,15 +25,17 @@ import headwater
 from consumers.retention import Retention
 from consumers.retention.app import record_pass
 from headwater import Config
+from headwater.cli import cli
 from headwater.concurrency.clock import wall_ms
 from headwater.errors import AuthenticationFailed, ConfigError
 from headwater.fleet.clients import FleetConsumer
 from headwater.kafka import clients
+from headwater.kafka.groups.feed_lag import read_feeds
 from headwater.kafka.topics.acls import COMPACTOR, DETECTOR, ROLES, missing_rights
 from headwater.kafka.topics.setup import connect_topics
-from tests.support.company import PARTITIONS, PREFIX, Company, add_rights, company_with
+from tests.support.company import PARTITIONS, PREFIX, Company, add_rights, company_with, grant
 from tests.support.nodes import nodes_on
-from tests.support.processes import eventually
+from tests.support.processes import environment, eventually, programs
 from tests.support.sessions import append
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]
@@ -178,6 +181,33 @@ def test_rights_on_a_group_that_does_not_exist_yet_are_checked(company: Company)
     assert missing_rights(administrator, role) == []
     groups = clients.admin(administrator).list_consumer_groups().result(20)
     assert "company.not-yet" not in {group.group_id for group in groups.valid}
+
+
+@pytest.mark.long
+def test_the_feed_and_a_reader_of_states_need_only_their_roles(
+    company: Company, tmp_path: Path
+) -> None:
+    """With a topic outside of the prefix, which the administrator has created."""
+    options = ["topics", "plan", "feed", "operator", "--feed", "board", "--json"]
+    counts = {"HEADWATER_PARTITIONS": str(PARTITIONS), "HEADWATER_REPLICATION": "1"}
+    printed = CliRunner().invoke(
+        cli,
+        [*options, "--principal", "User:{role}"],
+        env=environment(company.config("admin")) | counts,
+    )
+    plan, denied = json.loads(printed.stdout), company.denied()
+    grant(company.admin(), plan | {"topics": plan["topics"][-1:]})
+    with headwater.connect(company.config("client")) as hw, hw.agent("fed") as agent:
+        append(agent, "one")
+    with programs(company.config("operator"), tmp_path) as run:
+        run.compactor(**company.credentials("compactor"))
+        run.start("feed", "headwater", ["feed", "--to", "board"], **company.credentials("feed"))
+        with headwater.connect(company.config("reader")) as hw:
+            assert "fed" in [each.agent_id for each in hw.states(group="g", timeout=0)]
+        operator = company.config("operator")
+        admin = clients.admin(operator)
+        eventually(lambda: [e.lag for e in read_feeds(admin, operator)[0]] == [0], 60, "no lag", 1)
+    assert company.denied() == denied
 
 
 def test_transactions_may_send_only_to_the_outputs_of_the_plan(company: Company) -> None:

@@ -16,6 +16,7 @@ from headwater.cli import cli
 from headwater.encryption import new_key
 from headwater.errors import Conflict, TopicMismatch
 from headwater.kafka import clients
+from headwater.kafka.encryption.data_keys import rotate_keys
 from headwater.kafka.errors import NEEDS_NEW_WRITER
 from headwater.kafka.groups.feed_lag import read_feeds
 from headwater.kafka.produce.writer import take_over_id
@@ -26,10 +27,11 @@ from streams.feed.rows import DEFAULT_FIELDS, row_schema
 from streams.feed.topic import FeedTopic
 from streams.feed.writer import PartitionWriter
 from streams.rebuild import job, rebuild
+from tests.integration.test_encryption import lagging
 from tests.support.clusters import fresh_config
 from tests.support.damage import erase_partition
 from tests.support.living import Echo, node_in_process
-from tests.support.processes import environment, eventually
+from tests.support.processes import await_logged, environment, eventually
 from tests.support.rebuilding import back_up, compact, lose, produce, prune, say
 from tests.support.restoring import restored
 from tests.support.stage import compacting
@@ -203,6 +205,22 @@ def test_with_encryption_it_needs_consent(config):
     with headwater.connect(config) as hw, compacting(config), feeding(config, ("messages",)):
         say(hw, "a", "readable")
         await_row(config, "a", state={"messages": ["readable"]})
+
+
+@pytest.mark.long
+def test_a_missing_key_is_waited_for_and_makes_no_agent_unprovable(config, tmp_path, caplog):
+    config = config.with_(encryption_key=new_key())
+    connect_topics(config)
+    behind, ahead = lagging(config, tmp_path / "keys")
+    with feeding(behind):
+        rotate_keys(ahead)
+        with headwater.connect(ahead) as hw:
+            say(hw, "a", 1)
+        compact(ahead)
+        await_logged(caplog, "waiting for the key")
+        (tmp_path / "keys").write_text(ahead.encryption_key)
+        await_row(config, "a", version=1)
+    assert [row["error"] for _, row in feed_records(config)] == [None]
 
 
 def test_doctor_reports_a_stopped_feed_until_its_topic_is_deleted(config):

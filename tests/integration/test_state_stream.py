@@ -93,6 +93,20 @@ def test_an_item_is_done_only_when_the_next_is_asked_for(hw, config):
     assert len(again) < 6
 
 
+def test_a_slow_handler_gets_no_state_that_was_erased_meanwhile(hw, config, monkeypatch):
+    monkeypatch.setattr(reader, "_FRESH_S", 0)
+    names = [name for name in "abcdefgh" if hw._recovery.partition_of(name) == 0][:2]
+    for name in names:
+        say(hw, name, "secret")
+    compact(config)
+    items = hw.states(group="g")
+    names.remove(next(items).agent_id)
+    hw.delete(names[0], erase=True)
+    compact(config)
+    item = next(items)
+    assert (item.agent_id, item.deleted) == (names[0], True)
+
+
 def test_a_closed_connection_leaves_the_group(hw, config):
     say(hw, "a", 1)
     compact(config)

@@ -127,7 +127,7 @@ class Role:
         sources: Iterable[str] = (),
         intake: Iterable[str] = (),
         outputs: Iterable[str] = (),
-        feeds: Iterable[str] = (),
+        feeds: Sequence[str] = (),
     ) -> list[AccessRight]:
         """All rights that the role needs. ``sources`` are topics from which states derive,
         ``intake`` the topics of kinds' sources, ``outputs`` those of ``tx.send``, and ``feeds``
@@ -157,6 +157,9 @@ class Role:
             rights.append(_right(GROUP, [states_group(config, "")], "Read", prefixed=True))
         if self.feeds:
             rights.append(_right(GROUP, [feed_group(config, "")], "Read", prefixed=True))
+        # The checks for a stopped feed ask whether its topic exists.
+        if named := [topic for topic in feeds if not topic.startswith(config.prefix)]:
+            rights.append(_right(TOPIC, named, "Describe"))
         if self.feeds and feeds:
             rights.append(_right(TOPIC, feeds, "Read", "Write", "DescribeConfigs"))
         for role in (self, CLIENT) if self.fences else (self,):

@@ -42,6 +42,8 @@ _BATCH = 500
 _MOST_WAITING = 3000
 """While so many agents wait, no further records are read."""
 _KNOWN_BYTES = 32 << 20
+_FRESH_S = 10.0
+"""After so long, the rest of a batch is read again: a slow handler must not get erased states."""
 _TEND_S = 1.0
 """How often a reader commits its offsets and takes in changes of its group."""
 _RETRY_S = 2.0
@@ -172,13 +174,17 @@ class StateReader:
         """The items of the next agents that wait in a partition."""
         if (followed := self._followed.get(partition)) is None:
             return
+        stale_s = time.monotonic() + _FRESH_S
         for item in self._read(partition, followed):
-            if followed.cursor.is_news(item):
-                yield item
-                if self._followed.get(partition) is not followed:
-                    return
-            else:
+            if not followed.cursor.is_news(item):
                 followed.cursor.skip(item.agent_id.encode())
+                continue
+            yield item
+            if self._followed.get(partition) is not followed:
+                return
+            if time.monotonic() >= stale_s:
+                followed.cursor.retry()
+                break
         followed.problem = ""
 
     def finish(self, partition: int, item: StateItem) -> None:
