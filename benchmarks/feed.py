@@ -29,6 +29,7 @@ PARTITIONS = 12
 MESSAGE_BYTES = 250
 TARGETS = {
     "cpu_vs_compactor": Target(at_most=2),
+    "wide_cpu_vs_compactor": Target(at_most=2),
     "row_delay_ms": Target(at_most=1000),
     "memory_growth": Target(at_most=1.1),
     "peak_memory_growth": Target(at_most=1.1),
@@ -44,7 +45,8 @@ _NOTES = (
     f"{MESSAGE_BYTES} bytes, and a change replaces one and raises the step",
     f"before a load, an agent has {_EARLIER_CHANGES} changes in increments on average",
     "CPU: each service's whole process, from a warm start until the last row of the load",
-    "cpu_vs_compactor and row_delay_ms are those of the worst load with states of 10 kB",
+    "cpu_vs_compactor and row_delay_ms are those of the worst load with states of 10 kB that fit "
+    "the feed's cache; those of the load `wide` do not",
     "delay: from when a consumer receives an agent's index entry until it receives that row",
     "memory: the feed's resident size after it has written the first row of each agent of 1 kB, "
     "and its peak meanwhile; idle CPU is that of the time right after those rows",
@@ -63,6 +65,7 @@ LOADS = {
     "busy": FeedLoad(100, 10_000, 1000),
     "slow": FeedLoad(100, 10_000, 33),
     "fleet": FeedLoad(2000, 10_000, 300),
+    "wide": FeedLoad(10_000, 10_000, 500),
     "large": FeedLoad(20, 400_000, 7),
 }
 
@@ -77,6 +80,7 @@ def run(*, quick: bool) -> Report:
         quick=quick,
         targets=TARGETS,
         setup={"loads": {n: e._asdict() for n, e in loads.items()}, "s": load_s, "fleets": fleets},
+        left_out={"wide_cpu_vs_compactor"} if quick else set(),
         notes=list(_NOTES),
     )
     with cluster() as kafka:
@@ -86,7 +90,9 @@ def run(*, quick: bool) -> Report:
                 say(f"round {number}: {name}")
                 results[name] = measure_load(kafka, load, load_s)
                 report.add_side(f"headwater {name}", results[name])
-            small = [results[name] for name, load in loads.items() if load.state_bytes == 10_000]
+            if wide := results.pop("wide", None):
+                report.add(wide_cpu_vs_compactor=wide["cpu_vs_compactor"])
+            small = [each for name, each in results.items() if loads[name].state_bytes == 10_000]
             narrow = {name: each["fields_row_bytes"] for name, each in results.items()}
             report.add(
                 cpu_vs_compactor=max(each["cpu_vs_compactor"] for each in small),

@@ -8,13 +8,13 @@ out and the client lives on, it frees the same memory twice, and the process abo
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from concurrent.futures import Future
+from collections.abc import Iterable
 from concurrent.futures import TimeoutError as FutureTimeout
+from contextlib import closing
 from typing import Any
 
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
-from confluent_kafka.admin import AdminClient, ConsumerGroupDescription
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
+from confluent_kafka.admin import ConsumerGroupDescription, TopicMetadata
 
 from headwater.concurrency.clock import back_offs
 from headwater.concurrency.threads import pause
@@ -30,35 +30,15 @@ _NEVER_S = 3600.0
 def describe_group(
     config: Config, group: str, timeout_s: float, **options: Any
 ) -> ConsumerGroupDescription:
-    """``options`` are those of ``describe_consumer_groups``. Raises ``KafkaException``."""
-
-    def request(client: AdminClient) -> Future[ConsumerGroupDescription]:
-        return client.describe_consumer_groups([group], request_timeout=_NEVER_S, **options)[group]
-
-    return _insist(config, group, timeout_s, request)
-
-
-def committed_offsets(config: Config, group: str, timeout_s: float) -> list[TopicPartition]:
-    """The partitions in which a group has an offset. Raises ``KafkaException``."""
-
-    def request(client: AdminClient) -> Future[ConsumerGroupTopicPartitions]:
-        asked = [ConsumerGroupTopicPartitions(group)]
-        return client.list_consumer_group_offsets(asked, request_timeout=_NEVER_S)[group]
-
-    places = _insist(config, group, timeout_s, request).topic_partitions or ()
-    return [place for place in places if place.offset >= 0]
-
-
-def _insist[T](
-    config: Config, group: str, timeout_s: float, request: Callable[[AdminClient], Future[T]]
-) -> T:
-    """Ask again while the coordinator is silent, moves or loads, as for a cluster's first group."""
+    """Asks again while the coordinator is silent, moves or loads, as it does for a cluster's first
+    group. ``options`` are those of ``describe_consumer_groups``. Raises ``KafkaException``.
+    """
     began_s, waited_s = time.monotonic(), 0.0
     pauses = back_offs(0.05, 1.0)
     while True:
         # Each attempt is longer, so that a slow cluster can answer one.
         attempt_s = min(max(_FIRST_ATTEMPT_S, waited_s), timeout_s - waited_s, _NEVER_S / 2)
-        answer = _ask(config, group, attempt_s, request)
+        answer = _ask(config, group, attempt_s, options)
         if not isinstance(answer, KafkaError):
             return answer
         pause_s = next(pauses)
@@ -68,13 +48,33 @@ def _insist[T](
         pause(pause_s)
 
 
-def _ask[T](
-    config: Config, group: str, timeout_s: float, request: Callable[[AdminClient], Future[T]]
-) -> T | KafkaError:
+def committed_offsets(
+    config: Config, group: str, topics: Iterable[TopicMetadata], timeout_s: float
+) -> list[TopicPartition]:
+    """The partitions of some topics in which a group has an offset. Raises ``KafkaException``.
+
+    A consumer asks, without joining the group. The admin client's request for offsets can crash the
+    process during an outage, even if its client ends first.
+    """
+    asked = [TopicPartition(each.topic or "", n) for each in topics for n in each.partitions]
+    if not asked:
+        return []
+    with closing(clients.consumer(config, clients.UNDECIDED, group_id=group)) as consumer:
+        places = consumer.committed(asked, timeout_s)
+    for place in places:
+        if place.error is not None:
+            raise KafkaException(place.error)
+    return [place for place in places if place.offset >= 0]
+
+
+def _ask(
+    config: Config, group: str, timeout_s: float, options: dict[str, Any]
+) -> ConsumerGroupDescription | KafkaError:
     """Returns its error, because a traceback would keep the client alive."""
     client = clients.admin(config)
     try:
-        found = request(client).result(timeout_s)
+        asked = client.describe_consumer_groups([group], request_timeout=_NEVER_S, **options)
+        found: ConsumerGroupDescription = asked[group].result(timeout_s)
     except FutureTimeout:
         return KafkaError(KafkaError._TIMED_OUT, f"no answer from the coordinator of {group}")
     except KafkaException as error:

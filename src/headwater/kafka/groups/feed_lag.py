@@ -62,7 +62,7 @@ def _offsets(
     admin: AdminClient, config: Config, group: str, timeout_s: float
 ) -> tuple[dict[int, int], dict[int, int]]:
     index = config.topic("index")
-    numbers = admin.list_topics(index, timeout_s).topics[index].partitions.keys()
-    ends = list_offsets(admin, index, numbers, LATEST, timeout_s, committed=True)
-    places = committed_offsets(config, group, timeout_s)
+    described = admin.list_topics(index, timeout_s).topics[index]
+    ends = list_offsets(admin, index, described.partitions, LATEST, timeout_s, committed=True)
+    places = committed_offsets(config, group, [described], timeout_s)
     return {each.partition: each.offset for each in places}, ends

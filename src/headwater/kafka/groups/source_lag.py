@@ -36,18 +36,21 @@ def source_lags(
     prefix = source_group(config, "", "").removesuffix(".")
     with mapped("listing consumer groups"):
         listed = admin.list_consumer_groups(request_timeout=timeout_s).result()
-    groups = (e for e in listed.valid if not unread_only or e.state is ConsumerGroupState.EMPTY)
-    names = [each.group_id for each in groups if each.group_id.startswith(prefix)]
+        groups = (e for e in listed.valid if not unread_only or e.state is ConsumerGroupState.EMPTY)
+        names = [each.group_id for each in groups if each.group_id.startswith(prefix)]
+        topics = admin.list_topics(timeout=timeout_s).topics if names else {}
     found, committed, is_complete = GroupLags(), {}, not listed.errors
     for name in names:
         try:
-            places = committed_offsets(config, name, timeout_s)
-            if places and name.endswith(f".{(topic := places[0].topic)}"):
+            # Kinds and topics may both have dots, so the name can fit several topics.
+            fitting = [each for topic, each in topics.items() if name.endswith(f".{topic}")]
+            if places := committed_offsets(config, name, fitting, timeout_s):
+                topic = places[0].topic
                 source = name[len(prefix) : -len(topic) - 1], topic
                 lags = found[source] = {}
                 committed[source] = places
                 offsets = {each.partition: each.offset for each in places}
-                numbers = admin.list_topics(topic, timeout_s).topics[topic].partitions.keys()
+                numbers = topics[topic].partitions.keys()
                 if unread := numbers - offsets.keys():  # an empty partition has no commit
                     offsets |= told_offsets(admin, topic, unread, EARLIEST, timeout_s)
                 ends = told_offsets(admin, topic, offsets, LATEST, timeout_s)

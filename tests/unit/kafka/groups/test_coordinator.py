@@ -31,9 +31,6 @@ class Admin:
             future.set_exception(KafkaException(KafkaError(self.code)))
         return {groups[0]: future}
 
-    def list_consumer_group_offsets(self, asked, request_timeout):
-        return self.describe_consumer_groups([asked[0].group_id], request_timeout)
-
 
 def answer_with(monkeypatch, *codes):
     monkeypatch.setattr(clients, "admin", lambda _: Admin(left, alive))
@@ -51,12 +48,6 @@ def test_rights_are_asked_for_again_by_a_new_client_until_the_timeout(monkeypatc
     answer_with(monkeypatch, *codes)
     with pytest.raises(KafkaException, match=code or "_TIMED_OUT"):
         coordinator.describe_group(CONFIG, "g", 0.01)
-
-
-def test_offsets_are_asked_for_again_by_a_new_client_too(monkeypatch):
-    answer_with(monkeypatch, None, KafkaError.GROUP_AUTHORIZATION_FAILED)
-    with pytest.raises(KafkaException, match="GROUP_AUTHORIZATION_FAILED"):
-        coordinator.committed_offsets(CONFIG, "g", 30)
 
 
 def test_an_upgrade_does_not_take_unlisted_groups_for_empty(monkeypatch):
