@@ -43,7 +43,9 @@ class FeedTopic:
         history = f"{guard.ids.get(config.topic('events'))}.{guard.lossy_rebuilds}"
         self.headers = {_HISTORY: history.encode(), _FIELDS: ",".join(fields).encode()}
         self._admin = clients.LastingAdmin(self.config)
-        self._readers = ReaderPool(self.config, clients.UNDECIDED)
+        # A consumer looks for its group's coordinator, and roles cover only groups with the prefix.
+        tuning = clients.UNDECIDED | {"group.id": f"{config.prefix}readers"}
+        self._readers = ReaderPool(self.config, tuning)
 
     def close(self) -> None:
         """Disconnect."""
