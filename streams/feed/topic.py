@@ -10,6 +10,7 @@ from typing import Any
 from confluent_kafka.admin import ClusterMetadata
 
 from headwater.config import Config
+from headwater.diagnostics.text import suggested
 from headwater.errors import AuthenticationFailed, TopicMismatch, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.consume.reader import ReaderPool
@@ -148,4 +149,4 @@ class FeedTopic:
 
     @property
     def _plan_advice(self) -> str:
-        return f"`headwater topics plan feed --feed {self.name}` prints what it must be"
+        return f"{suggested('topics plan', 'feed', feed=self.name)} prints what it must be"

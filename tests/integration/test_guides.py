@@ -91,8 +91,8 @@ def test_each_guide_begins_with_a_program_that_is_run():
     for page, text in PAGES.items():
         assert re.search(r"```python\n(.*)", text)[1].endswith(".py"), page
     names = [name for _, name, _ in PROGRAMS]
-    # test_tool_loop.py runs billing, and fault/test_feed_consumers.py runs board.
-    served = "leaves", "portal", "billing", "board"
+    # test_tool_loop.py runs billing, and fault/test_feed_consumers.py runs dashboard.
+    served = "leaves", "portal", "billing", "dashboard"
     assert sorted(names) == sorted({*SCRIPTS, *TESTS, *served})
 
 

@@ -237,7 +237,9 @@ def test_every_container_is_a_target():
     port = services["node-1"]["environment"]["HEADWATER_METRICS_LISTEN"].partition(":")[2]
     del services["console"]  # its metrics are on its own port, and may need its token
     (job,) = yaml.safe_load((PROMETHEUS / "prometheus.yml").read_text())["scrape_configs"]
-    assert {each for group in job["static_configs"] for each in group["targets"]} == {
+    (optional,) = job["dns_sd_configs"]
+    targets = {each for group in job["static_configs"] for each in group["targets"]}
+    assert targets | {f"{name}:{optional['port']}" for name in optional["names"]} == {
         f"{name}:{port}" for name, each in services.items() if each["command"][0] == "headwater"
     }
 

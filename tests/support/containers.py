@@ -78,6 +78,7 @@ class ComposeProject(DockerCompose):
             *self._program,
             f"--file={ROOT / 'compose/compose.yaml'}",
             f"--project-name={self.name}",
+            "--profile=feed",
             f"--env-file={os.devnull}",  # instead of the developer's compose/.env
         ]
 

@@ -17,9 +17,9 @@ GUIDE = (ROOT / "docs/stream-apps.md").read_text(encoding="utf-8")
 
 
 def faust_board(started):
-    """The guide's `board.py`; its table has each agent's step."""
+    """The guide's `dashboard.py`; its table has each agent's step."""
     config, directory, port = started.config, started.directory, choose_nodes(1)[0].port
-    source = re.search(r"```python\n(# board\.py\n.*?)```", GUIDE, re.DOTALL)[1]
+    source = re.search(r"```python\n(# dashboard\.py\n.*?)```", GUIDE, re.DOTALL)[1]
     for old, new in {
         "localhost:9092": config.bootstrap_servers,
         '"agent-states"': repr(config.topic("states")),

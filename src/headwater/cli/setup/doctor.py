@@ -23,7 +23,7 @@ from headwater.cli.setup.left_conversations import CHECKED_BY_DEFAULT, find_left
 from headwater.cli.setup.topics import ROLE, fix_settings
 from headwater.cli.setup.versions import installed_versions
 from headwater.concurrency.clock import wall_ms
-from headwater.diagnostics.text import printable
+from headwater.diagnostics.text import printable, suggested
 from headwater.errors import (
     AuthenticationFailed,
     ConfigError,
@@ -706,7 +706,7 @@ def _feeds(config: Config) -> Iterator[CheckResult]:
             yield _ok("feed", f"{feed.topic}: running, lag {lag}", **details)
         else:
             message = f"{feed.topic}: stopped, lag {lag}; its rows get old, and erased agents stay"
-            advice = f"run `headwater feed --to {feed.topic}` with its options, or delete the topic"
+            advice = f"run {suggested('feed', to=feed.topic)} with its options, or delete the topic"
             yield _problem("feed", message, advice, **details)
     if not is_complete:
         yield _warning("feed", "not all brokers have answered", "run `headwater doctor` again")
