@@ -18,6 +18,7 @@ EXEMPT = {
     "derive": "sends no request",
     "predict_fleet": "reads the whole index, so the number of agents decides",
     "report_failure": "reads a partition of `recovery`, as `clear_failure` does",
+    "states": "a stream in a consumer group, which `bench feed` measures",
 }
 """The client's public methods that have no row."""
 _FIRST_OLD = 10
