@@ -371,6 +371,7 @@ _STRATEGIES = "consumers/strategies/service.py"
 @loop(
     _STRATEGIES, "sources", "consumers.strategies.alerts.unread_sources.UnreadSources.read_groups"
 )
+@loop(_STRATEGIES, "feeds", "consumers.strategies.alerts.feed_lag.LaggingFeeds.read_groups")
 def strategies(t, bug):
     with running(RecoveryService(t.config, [])) as run:
         bug.await_restart()

@@ -54,7 +54,7 @@ def test_each_call_is_served_or_says_that_it_is_not(harness, name, is_async):
     known = {"agent_id": "a", "agent_ids": ["a"], "new_id": "b", "name": "daily", "kind": Chat}
     known |= {"cron": "0 1 * * *", "labels": {"x": "y"}, "reason": "why", "checkpoint_id": kept}
     known |= {"data": hw.export_checkpoint("a", kept), "function": lambda s, e: e.apply(s)}
-    known |= {"subject": "repeats", "description": "it repeats itself"}
+    known |= {"subject": "repeats", "description": "it repeats itself", "group": "g"}
     parameters = list(inspect.signature(getattr(Client, name)).parameters.values())[1:]
     required = [p for p in parameters if p.default is p.empty and "VAR" not in p.kind.name]
     arguments = {each.name: known.get(each.name, 1) for each in required}
