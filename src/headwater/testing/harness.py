@@ -26,6 +26,7 @@ from headwater.fleet.records import (
     FailureEvent,
 )
 from headwater.fleet.routes.status import LifeStatus, StatusLike
+from headwater.kafka.topics.data_format import IN_MEMORY
 from headwater.lifecycle.arguments import CLAIM_TIMEOUT
 from headwater.log.lifecycle.timeline import Activity
 from headwater.log.messages.dead_letters import DeadLetter
@@ -116,7 +117,7 @@ class Harness:
         sleep_after: DurationLike | None = SLEEP_AFTER_S,
         **settings: Any,
     ) -> None:
-        self.config = Config(bootstrap_servers="memory").with_(**settings)
+        self.config = Config(bootstrap_servers=IN_MEMORY).with_(**settings)
         self.dead_letters: list[DeadLetter] = []
         self._topics = MemoryTopics()
         self._types = list(types)

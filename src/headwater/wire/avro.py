@@ -23,8 +23,10 @@ import fastavro.schema
 
 from headwater.errors import UndecodableRecord, UnsupportedFormat
 
-FORMAT = 4
-"""The format of stored data that this release writes; see ``docs/upgrading.md``."""
+FORMAT = 5
+"""The newest format of stored data, which a new cluster has; see ``docs/upgrading.md``."""
+PREVIOUS_FORMAT = 4
+"""The format that this release writes to an older cluster, until ``headwater upgrade``."""
 OLDEST_FORMAT = 2
 """The oldest format that it opens as it is. ``headwater upgrade`` migrates older data."""
 

@@ -28,6 +28,7 @@ from headwater.kafka.consume.transaction_outcomes import headers_of
 from headwater.kafka.headers import first_data_key
 from headwater.kafka.offsets import LATEST, told_offsets
 from headwater.kafka.produce.writer import Headers
+from headwater.kafka.topics.data_format import note_format
 from headwater.kafka.topics.guard import (
     REBUILD,
     RECOVER,
@@ -44,6 +45,7 @@ from headwater.kafka.topics.layout import (
     encode_layout,
     format_headers,
     read_layout,
+    recorded_format,
     recorded_partitions,
 )
 from headwater.kafka.topics.positions import PositionCheck, lacks_markers, last_position
@@ -116,6 +118,7 @@ def open_layout(
     guard_of(config).was_rebuilt = bool(identities_in(records))
     guard_of(config).lossy_rebuilds = len(_forks_in(records))
     guard_of(config).restored_at = mark_in(records)
+    note_format(config, recorded_format(records))
     return partitions
 
 
