@@ -1,11 +1,15 @@
 """Inside a change, Python's own rules hold: a new client recovers what plain objects would hold."""
 
 import os
+import random
 from contextlib import contextmanager, suppress
 
 import pytest
 
 import headwater
+from headwater.producer.sessions import working_copy
+from headwater.state import diff
+from headwater.state.drafts import draft, sequence_views
 from headwater.testing import Harness
 from tests.property.edit_programs import (
     FIELDS,
@@ -90,6 +94,22 @@ def test_a_state_ends_as_plain_objects_do(entry, count):
         refused += more
         note_progress()
     assert refused <= 2 + count * BLOCKS // 50
+
+
+@pytest.mark.parametrize("count", [15, pytest.param(2000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("formats", [[4], [5], [4, 5]], ids=["4", "5", "either"])
+def test_a_state_ends_alike_if_every_assignment_is_compared(monkeypatch, formats, count):
+    for module in (diff, draft, sequence_views):
+        monkeypatch.setattr(module, "DIFF_FROM", 0)
+    rng = random.Random(SEED)
+    monkeypatch.setattr(working_copy, "data_format", lambda _: rng.choice(formats))
+    for number in range(count):
+        seed = f"{SEED}/{formats}/{count}/{number}"
+        with Harness(types=TYPES) as harness:
+            with by_owner(harness.hw, "a") as change:
+                expected, _ = run_blocks(change, seed)
+            assert frozen_state(harness.hw.recover("a").state) == expected, seed
+        note_progress()
 
 
 @pytest.mark.kafka

@@ -10,13 +10,21 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from headwater.errors import UndecodableRecord, UnsupportedValue
+from headwater.errors import UndecodableRecord, UnsupportedFormat, UnsupportedValue
 from headwater.log.fold import FoldedAgent, apply_all, genesis
 from headwater.state.change_summary import describe
 from headwater.state.diff import diff
 from headwater.state.drafts.draft import Recorder
 from headwater.state.model import AgentState, Document, new_document, state_hash
-from headwater.state.patch import APPEND, SET, PatchError, apply_patch, decode_patch, encode_patch
+from headwater.state.patch import (
+    APPEND,
+    SET,
+    PatchError,
+    apply_patch,
+    decode_patch,
+    encode_patch,
+    patch_format,
+)
 from headwater.state.values.codec import (
     canonical,
     copy_and_pack,
@@ -193,7 +201,7 @@ def test_apply_diff_of_lists(old: list[int], new: list[int]) -> None:
 def _apply_if_possible(document: Document, ops: Any) -> bool:
     try:
         apply_patch(document, ops)
-    except PatchError:
+    except PatchError, UnsupportedFormat:
         return False
     return True
 
@@ -273,7 +281,8 @@ def scramble(node: Any) -> None:
 def test_draft_equals_plain_containers(base: Document, steps: int, data: st.DataObject) -> None:
     """A program on views does what it does on plain containers; so does its patch, elsewhere."""
     document = copy_value(base)
-    recorder = Recorder(document)
+    data_format = data.draw(st.sampled_from([4, 5]))
+    recorder = Recorder(document, data_format=lambda: data_format)
     model = Plain(base)
     for _ in range(steps):
         if data.draw(st.integers(0, 5)) == 0:
@@ -292,6 +301,7 @@ def test_draft_equals_plain_containers(base: Document, steps: int, data: st.Data
     patch = recorder.patch()
     ops = decode_patch(patch)
     assert encode_patch(ops) == patch
+    assert patch_format(patch) <= data_format
     result = copy_value(base)
     apply_patch(result, ops)
     assert shape(result) == shape(vars(model))

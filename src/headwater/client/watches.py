@@ -36,8 +36,9 @@ from headwater.recovery import Recovered
 from headwater.recovery.followers.followed_agent import FollowedAgent
 from headwater.recovery.history.past import Missing
 from headwater.recovery.history.time_travel import past_of
+from headwater.state.diff import diff
 from headwater.state.json_patch import json_patch, replacing
-from headwater.state.patch import decode_patch
+from headwater.state.patch import BASIC_FORMAT, decode_patch, patch_format
 from headwater.state.runtime.lifecycle import outcome_of
 
 log = logging.getLogger("headwater.client")
@@ -309,7 +310,7 @@ class UpdateWatch(Watch[Update]):
         if found.next_offset - point.next_offset > _MISSED_RECORDS:
             return None
         for event in recovery.events(found.partition, {self._agent_id.encode()}, *span):
-            before = replace(agent)
+            before = agent.share()
             try:
                 change, admission = recovery.fold(agent, event)
             except UndecodableRecord:
@@ -326,7 +327,8 @@ class UpdateWatch(Watch[Update]):
         return missed if agent.head.hash == found.head.hash else None
 
     def _fold(self, found: Recovered, change: StateChange, offset: int) -> None:
-        before = replace(found.agent)
+        is_basic = patch_format(change.patch) == BASIC_FORMAT
+        before = replace(found.agent) if is_basic else found.agent.share()
         fold(found.agent, change)
         if (update := self._update(before, found.agent, change)) is not None:
             self._seen(found.partition, offset + 1)
@@ -341,7 +343,9 @@ class UpdateWatch(Watch[Update]):
     def _update(
         self, before: FoldedAgent, agent: FoldedAgent, change: StateChange
     ) -> Update | None:
-        """The update for a record that was just folded. ``before`` has the same document."""
+        """The update for a record that was just folded. ``before`` needs a document of its own
+        only if the patch has operations of format 5.
+        """
         # Only a claim makes a hash other than its digest.
         self._claimed |= before.head.hash != before.head.record
         if change.kind not in VERSIONED:
@@ -352,9 +356,13 @@ class UpdateWatch(Watch[Update]):
             return made(patch=[], deleted=True)
         if change.kind in RESETTING or head.version == 1:
             return _whole(agent)
-        applied = change.patch and agent.inapplicable == before.inapplicable
-        patch = json_patch(decode_patch(change.patch)) if applied else []
-        return made(patch=patch, restarted=restarted)
+        if not change.patch or agent.inapplicable != before.inapplicable:
+            ops = []
+        elif patch_format(change.patch) == BASIC_FORMAT:
+            ops = decode_patch(change.patch)
+        else:  # JSON Patch lacks its operations
+            ops = diff(before.document, agent.document, data_format=BASIC_FORMAT)
+        return made(patch=json_patch(ops), restarted=restarted)
 
 
 def _whole(agent: FoldedAgent) -> Update:

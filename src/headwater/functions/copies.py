@@ -11,6 +11,7 @@ from headwater.functions.inputs import converted_task, is_json
 from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.replay import Replay
 from headwater.producer.effects.call_inputs import digest_of
+from headwater.state.diff import is_unchanged
 from headwater.state.drafts.draft import StateView
 from headwater.state.drafts.dropped_fields import check_replacement
 from headwater.state.runtime.journal import (
@@ -21,7 +22,6 @@ from headwater.state.runtime.journal import (
     TASK,
     data_at_start,
 )
-from headwater.state.values.codec import pack
 from headwater.state.values.conversion import Stored
 from headwater.state.values.unknown_fields import OUTDATED_CLASSES, Origins
 
@@ -140,7 +140,7 @@ class TurnCopies:
 def _put_messages(new: list[Any], _: object, state: StateView) -> None:
     state.tool_contexts[JOURNAL].get(NOTES, {}).pop(APPENDED, None)  # a clean-up keeps its notes
     old = state._recorder.document["messages"]
-    if pack(new[: len(old)]) != pack(old):
+    if not is_unchanged(old, new[: len(old)]):
         state.messages = Stored(new)
     elif len(new) > len(old):
         state.messages.extend(map(Stored, new[len(old) :]))
@@ -156,5 +156,5 @@ def _put_data(new: dict[str, Any], _: object, state: StateView) -> None:
 def _update_data(new: dict[str, Any], state: StateView) -> None:
     old, load_key = state._recorder.document["data"], state._recorder.types.load_key
     for key, value in new.items():
-        if key not in old or pack(old[key]) != pack(value):
+        if key not in old or not is_unchanged(old[key], value):
             state.data[load_key(key)] = Stored(value)

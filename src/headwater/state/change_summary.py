@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from headwater.errors import PathItem, format_path
-from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, Op
+from headwater.state.patch import APPEND, EDIT, REMOVE, REWRITE, SET, SPLICE, Op
 from headwater.state.values.codec import heaviest, pack
 from headwater.state.values.conversion import NO_TYPES, Types, shown_path
 
@@ -92,7 +92,7 @@ def heaviest_change(ops: Sequence[Op]) -> tuple[PathItem, ...]:
         return ()
     largest = max(with_values, key=lambda op: len(pack(op[-1])))
     code, path, *operands = largest
-    inner_path = heaviest(operands[-1])
+    inner_path = heaviest(operands[-1]) if code < EDIT else ()
     if code == SPLICE and inner_path:
         # Turn the position among the new values into an index of the state's list.
         start = operands[0]
@@ -106,7 +106,7 @@ def _place(op: Any) -> tuple[PathItem, ...] | None:
     if type(op) is not tuple or len(op) < 2:
         return None
     code, path = op[:2]
-    if type(code) is not int or not SET <= code <= TEXT:
+    if type(code) is not int or not SET <= code <= REWRITE:
         return None
     if type(path) not in (list, tuple) or not path or type(path[0]) is not str:
         return None

@@ -21,7 +21,7 @@ _ESCAPED = ("$", MARK)
 
 
 def json_patch(ops: Iterable[Op]) -> list[dict[str, Any]]:
-    """The JSON Patch for the operations of a patch, which must have applied successfully."""
+    """The JSON Patch for operations of format 4, which must have applied successfully."""
     return list(chain.from_iterable(map(_converted, ops)))
 
 

@@ -11,9 +11,19 @@ the first of which names a field:
 ``(TEXT, path, text)``                     add to the end of the text at ``path``
 ========================================== =====================================================
 
+Format 5 has four more:
+
+========================================== =====================================================
+``(EDIT, path, ops)``                      patch the tuple at ``path``, such as an object, as if
+                                           it were a list; the paths of ``ops`` begin there
+``(MEMBERS, path, removed, added)``        change a set or frozenset; both operands are sets
+``(ARRANGE, path, runs)``                  reorder a list or map; see `positions_in`
+``(REWRITE, path, index, count, text)``    replace ``count`` characters of a text, or bytes
+========================================== =====================================================
+
 Packed, a patch is a MessagePack array of such arrays, values as in `headwater.state.values.codec`.
-Sets and tuples are values as a whole: no path leads into them. A field cannot be removed, and
-keeps its type.
+No path leads into a set or a tuple, and no container inside a tuple is changed in place. A field
+cannot be removed, and keeps its type.
 """
 
 from __future__ import annotations
@@ -30,13 +40,30 @@ from headwater.errors import (
     InvalidState,
     PathItem,
     UndecodableRecord,
+    UnsupportedFormat,
     UnsupportedValue,
     format_path,
 )
 from headwater.state.model import FIELD_TYPES, Document
+from headwater.state.undo import (
+    MISSING,
+    REFILL,
+    UNMEMBERS,
+    UNSET,
+    UNSPLICE,
+    UNTEXT,
+    Undo,
+    roll_back,
+)
 from headwater.state.values.codec import SCALARS, copy_value, decode_shallow, pack
+from headwater.state.values.members import member_of
 
-SET, REMOVE, APPEND, SPLICE, TEXT = range(5)
+SET, REMOVE, APPEND, SPLICE, TEXT, EDIT, MEMBERS, ARRANGE, REWRITE = range(9)
+
+BASIC_FORMAT = 4
+"""The newest data format whose operations end with TEXT."""
+EDIT_FORMAT = 5
+"""The data format that has the operations from EDIT on."""
 
 TEXT_FROM = 64
 """For text of at least this many characters, an addition at its end is recorded as TEXT. A
@@ -47,10 +74,19 @@ Op = tuple[Any, ...]
 Path = Sequence[PathItem]
 
 _encode = msgspec.msgpack.Encoder().encode
-MISSING = object()
-"""Stands for the value of a key that a map does not have."""
 _ARRAYS = (list, tuple)
 """The types of an operation or a path: drafts make tuples, and MessagePack decodes to lists."""
+_ON_CONTAINERS = (APPEND, SPLICE, MEMBERS, ARRANGE)
+"""The operations that change the container at their path. The others change its parent."""
+
+
+class _Coded(msgspec.Struct, array_like=True):
+    """An operation of which only the code is decoded."""
+
+    code: int
+
+
+_decode_codes = msgspec.msgpack.Decoder(list[_Coded]).decode
 
 
 class PatchError(ChangeRejected):
@@ -69,6 +105,18 @@ def encode_patch(ops: Sequence[Op]) -> bytes:
     return _encode(encodable)
 
 
+def patch_format(patch: bytes | memoryview) -> int:
+    """The oldest data format, from `BASIC_FORMAT` on, that has all operations of a packed patch."""
+    try:
+        ops = _decode_codes(patch)
+    except msgspec.DecodeError, RecursionError:  # it applies in no format
+        return BASIC_FORMAT
+    for op in ops:
+        if op.code >= EDIT:
+            return EDIT_FORMAT
+    return BASIC_FORMAT
+
+
 def keys_in_place(old: dict[str, Any], new: dict[str, Any]) -> set[str]:
     """The keys that a patch can leave in place when it turns ``old`` into ``new``, order included.
 
@@ -85,8 +133,12 @@ def whole_patch(document: Document) -> bytes:
 
 
 def packed_op(op: Op) -> tuple[Any, ...]:
-    """The operation with its value, which is its last part, packed. Raises like `encode_patch`."""
+    """The operation with its values packed. Raises like `encode_patch`."""
     code, path, *operands = op
+    if code == EDIT:
+        return code, path, msgspec.Raw(encode_patch(operands[0]))
+    if code == MEMBERS:
+        return code, path, *(msgspec.Raw(pack(members, path)) for members in operands)
     if operands:
         try:
             operands[-1] = msgspec.Raw(pack(operands[-1], path))
@@ -115,9 +167,10 @@ def apply_patch(document: Document, ops: Sequence[Op], own: set[int] | None = No
     """Apply all operations in place and in order, or none of them.
 
     The result is deterministic: anything that `decode_patch` returns either applies or raises
-    `PatchError`. Other exceptions come only from the process itself: `MemoryError`,
-    `RecursionError`, or a signal's. After any exception, the document has its old values. Values
-    are copied into the document, so the same operations can be applied to another one.
+    `PatchError`. Other exceptions come only from the process itself: `UnsupportedFormat` for an
+    operation that this release does not know, `MemoryError`, `RecursionError`, or a signal's. After
+    any exception, the document has its old values. Values are copied into the document, so the
+    same operations can be applied to another one.
 
     With ``own``, the document shares its containers with readers, except the containers with these
     ids. A shared container is replaced by a shallow copy before it changes, and the copy's id is
@@ -141,20 +194,18 @@ def apply_patch(document: Document, ops: Sequence[Op], own: set[int] | None = No
         raise
 
 
-def _unshare(document: Document, op: Any, own: set[int]) -> None:
-    """Copy the shared containers on the path of an operation.
+def _unshare(node: Any, op: Any, own: set[int]) -> None:
+    """Copy the shared containers on the path of an operation, which begins at ``node``.
 
     This changes no value, so it needs no undo entry. A stale id in ``own`` is harmless: a container
     that reuses the id is newer than every shared one.
     """
-    node: Any = document
     with suppress(LookupError, TypeError):  # an invalid operation is reported when it is applied
         code, path = op[0], op[1]
-        # APPEND and SPLICE change the container at their path, and the others change its parent.
-        container_path = path if code in (APPEND, SPLICE) else path[:-1]
+        container_path = path if code in _ON_CONTAINERS else path[:-1]
         for key in container_path:
             child = node[key]
-            if type(child) is not dict and type(child) is not list:
+            if type(child) not in (dict, list, set):
                 return
             if id(child) not in own:
                 child = node[key] = child.copy()
@@ -203,8 +254,14 @@ def _apply(document: Document, op: Op, undo: Undo) -> None:
     if type(op) not in _ARRAYS or len(op) < 2:
         raise PatchError(f"not an operation: {_brief(op)}")
     code, path = op[0], op[1]
-    if type(code) is not int or not 0 <= code < len(_APPLIERS):
+    if type(code) is not int or code < 0:
         raise PatchError(f"no such operation: {_brief(code)}")
+    if code >= len(_APPLIERS):
+        # A newer release may apply it, so counting it as inapplicable could give a wrong state.
+        raise UnsupportedFormat(
+            f"a change has the operation {_brief(code)}, which this release does not know: "
+            "upgrade headwater"
+        )
     applier, length = _APPLIERS[code]
     if len(op) != length:
         raise PatchError(f"operation {code} has {len(op)} parts, not {length}")
@@ -265,12 +322,98 @@ def _splice(document: Document, path: Path, op: Op, undo: Undo) -> None:
 
 def _text(document: Document, path: Path, op: Op, undo: Undo) -> None:
     text = op[2]
-    container, key = _parent(document, path)
-    old = container.get(key) if type(container) is dict else container[key]
-    if type(old) is not str or type(text) is not str:
+    container, key, value = _located(document, path)
+    if type(value) is not str or type(text) is not str:
         raise PatchError(f"{format_path(path)} and the text to append must both be str")
+    undo.append((UNTEXT, container, key, len(value)))
+    # Python extends a text without a copy if a local variable is its only reference. This is one line
+    # without a call, so no signal's handler, debugger or other thread meets the None.
+    container[key] = None; value += text; container[key] = value  # noqa: E702  # fmt: skip
+
+
+def _edit(document: Document, path: Path, op: Op, undo: Undo) -> None:
+    container, key, old = _located(document, path)
+    if type(old) is not tuple or type(op[2]) not in _ARRAYS:
+        raise PatchError(f"{format_path(path)} must be a tuple, and its edit a list of operations")
     undo.append((UNSET, container, key, old))
-    container[key] = old + text
+    items = container[key] = list(old)
+    own: set[int] = set()
+    for inner in op[2]:
+        if type(inner) not in _ARRAYS or len(inner) < 2 or type(inner[1]) not in _ARRAYS:
+            raise PatchError(f"not an operation: {_brief(inner)}")
+        code, inner_path, *operands = inner
+        if not inner_path and type(code) is int and code in (SET, REMOVE):
+            raise PatchError(f"an edit of {format_path(path)} cannot replace or remove it")
+        _unshare(items, inner, own)
+        _apply(document, (code, (*path, *inner_path), *operands), undo)
+    container[key] = tuple(items)
+
+
+def _members(document: Document, path: Path, op: Op, undo: Undo) -> None:
+    container, key, target = _located(document, path)
+    _, _, named, added = op
+    if type(target) not in (set, frozenset) or type(named) is not set or type(added) is not set:
+        raise PatchError(f"{format_path(path)} and the members to remove and add must be sets")
+    named, added = copy_value(named, path), copy_value(added, path)
+    if not named <= target or not named >= added & target:
+        raise PatchError(f"{format_path(path)} lacks a member to remove, or has one to add")
+    if type(target) is frozenset:
+        undo.append((UNSET, container, key, target))
+        container[key] = target - named | added
+    else:
+        undo.append((UNMEMBERS, target, {member_of(target, each) for each in named}, added))
+        target -= named
+        target |= added
+
+
+def _arrange(document: Document, path: Path, op: Op, undo: Undo) -> None:
+    target = _resolve(document, path)
+    if type(target) is not list and type(target) is not dict:
+        raise PatchError(f"{format_path(path)} is neither a list nor a map")
+    size = len(target)
+    positions = positions_in(op[2], size)
+    if type(target) is list:
+        old_items = target.copy()
+        undo.append((UNSPLICE, target, 0, size, old_items, size))
+        target[:] = [old_items[position] for position in positions]
+    else:
+        entries = list(target.items())
+        arranged = dict([entries[position] for position in positions])
+        undo.append((REFILL, target, target.copy()))
+        target.clear()
+        target.update(arranged)
+
+
+def positions_in(runs: Any, size: int) -> list[int]:
+    """For each new position in a container, the old one. Raises `PatchError` unless ``runs`` names
+    each of ``size`` positions once.
+
+    ``runs`` has the first and the last old position of each stretch, which may lead backwards. So
+    ``[3, 5, 2, 0]`` stands for 3, 4, 5, 2, 1, 0.
+    """
+    positions: list[int] = []
+    if type(runs) is list and len(runs) % 2 == 0:
+        for first, last in zip(runs[::2], runs[1::2], strict=True):
+            are_positions = all(type(each) is int and 0 <= each < size for each in (first, last))
+            if not are_positions or len(positions) >= size:
+                break
+            positions += range(first, last + 1) if first <= last else range(first, last - 1, -1)
+        else:
+            if len(positions) == size == len(set(positions)):
+                return positions
+    raise PatchError(f"not an order of {size} items")
+
+
+def _rewrite(document: Document, path: Path, op: Op, undo: Undo) -> None:
+    container, key, old = _located(document, path)
+    _, _, index, count, text = op
+    if type(old) not in (str, bytes) or type(text) is not type(old):
+        raise PatchError(f"{format_path(path)} and its new part must both be str, or both bytes")
+    are_integers = type(index) is int and type(count) is int
+    if not are_integers or not 0 <= index <= index + count <= len(old):
+        raise PatchError(f"{format_path(path)} has the length {len(old)}; the part is out of range")
+    undo.append((UNSET, container, key, old))
+    container[key] = old[:index] + copy_value(text, path) + old[index + count :]
 
 
 _APPLIERS: list[tuple[Callable[[Document, Path, Op, Undo], None], int]] = [
@@ -279,6 +422,10 @@ _APPLIERS: list[tuple[Callable[[Document, Path, Op, Undo], None], int]] = [
     (_append, 3),
     (_splice, 5),
     (_text, 3),
+    (_edit, 3),
+    (_members, 4),
+    (_arrange, 3),
+    (_rewrite, 5),
 ]
 """Indexed by an operation's code: the function that applies it, and the length of its tuple."""
 
@@ -313,6 +460,12 @@ def _parent(document: Document, path: Path) -> tuple[Any, Any]:
     raise PatchError(f"no such key or index: {_brief_path(path)}")
 
 
+def _located(document: Document, path: Path) -> tuple[Any, Any, Any]:
+    """`_parent`, and the value at the path. That is None for a key that the map lacks."""
+    container, key = _parent(document, path)
+    return container, key, container.get(key) if type(container) is dict else container[key]
+
+
 def _list_at(document: Document, path: Path) -> list[Any]:
     target = _resolve(document, path)
     if type(target) is not list:
@@ -331,44 +484,3 @@ def _brief(value: Any) -> str:
     if type(value) is int and value.bit_length() < 64:
         return str(value)
     return f"<{type(value).__name__}>"
-
-
-# The undo log, which drafts use too. An entry is added before the edit that it undoes, and holds
-# the old content. Undoing an edit that has not happened, or was undone already, does nothing. So an
-# exception may come between any two steps.
-#
-# (UNSET, map or list, key, old)                 put ``old`` under the key; remove it for `MISSING`
-# (UNSPLICE, list, index, count, old, old size)  replace ``count`` new items by the ``old`` items
-# (REFILL, map or set, old)                      replace the whole content by ``old``
-# (REINSERT, map, key, old, keys)                put a removed key back; move ``keys`` to the front
-Undo = list[tuple[Any, ...]]
-UNSET, UNSPLICE, REFILL, REINSERT = range(4)
-
-
-def roll_back(undo: Undo) -> None:
-    """Apply the undo entries, newest first. Each is removed only after it has been applied."""
-    while undo:
-        code, container, *operands = undo[-1]
-        if code == UNSPLICE:
-            index, count, old_items, old_size = operands
-            # A splice that changes the length is in effect only while the length differs. Undoing
-            # one that keeps the length can safely be repeated.
-            if len(container) != old_size or count == len(old_items):
-                container[index : index + count] = old_items
-        elif code == UNSET:
-            key, old = operands
-            if old is MISSING:
-                container.pop(key, None)
-            else:
-                container[key] = old
-        elif code == REINSERT:
-            key, old, first_keys = operands
-            container[key] = old
-            # Reordering empties the map. The entry becomes a REFILL first, so that an exception
-            # cannot lose the content.
-            undo[-1] = (REFILL, container, dict.fromkeys(first_keys) | container)
-            continue
-        else:  # REFILL
-            container.clear()
-            container.update(operands[0])
-        undo.pop()

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from headwater.errors import UnsupportedValue
 from headwater.state.diff import diff
 from headwater.state.model import Document, new_document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, Op, apply_patch, encode_patch
@@ -96,15 +95,6 @@ def test_differences_are_small(base: Document, current: Document, expected: list
     assert [(op[0], list(op[1]), *op[2:]) for op in ops] == expected
     apply_patch(base, ops)
     assert same(base, current)
-
-
-@pytest.mark.parametrize("field", ["data", "step"])
-def test_unsupported_values_are_named(field: str) -> None:
-    """A current state that cannot be kept is refused with the path."""
-    value: Any = {"k": [3j]} if field == "data" else "1"
-    with pytest.raises(UnsupportedValue) as caught:
-        diff(new_document(), {**new_document(), field: value})
-    assert caught.value.path == (("data", "k", 0) if field == "data" else ("step",))
 
 
 @pytest.mark.long

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from typing import Any
 
 import pytest
 
-from headwater.errors import ChangeRejected, UndecodableRecord, UnsupportedValue
+from headwater.errors import ChangeRejected, UndecodableRecord, UnsupportedFormat, UnsupportedValue
+from headwater.log.fold import FoldedAgent, apply_all, genesis
 from headwater.state.change_summary import Changes, describe, heaviest_change
 from headwater.state.model import Document, new_document
 from headwater.state.patch import (
     APPEND,
+    ARRANGE,
+    EDIT,
+    MEMBERS,
     REMOVE,
+    REWRITE,
     SET,
     SPLICE,
     TEXT,
@@ -81,7 +87,6 @@ BAD: list[Any] = [
     (-1, ["status"], "x"),
     (True, ["data", "text"]),
     (0.0, ["status"], "x"),
-    (10**5000, ["status"], "x"),
     (SET, [], {}),
     (SET, "status", "x"),
     (SET, {"status": 1}, "x"),
@@ -139,6 +144,28 @@ BAD: list[Any] = [
     (TEXT, ["data", "missing"], "x"),
     (TEXT, ["data", "text"], b"x"),
     (TEXT, ["messages", 9], "x"),
+    (EDIT, ["messages"], []),
+    (EDIT, ["data", "tuple"], 1),
+    (EDIT, ["data", "tuple"], [1]),
+    (EDIT, ["data", "tuple"], [(SET, [], [1])]),
+    (EDIT, ["data", "tuple"], [(REMOVE, [])]),
+    (EDIT, ["data", "tuple"], [(EDIT, [], [])]),
+    (EDIT, ["data", "tuple"], [(APPEND, [], 1), (REMOVE, [9])]),
+    (MEMBERS, ["messages"], set(), {1}),
+    (MEMBERS, ["data", "set"], [], []),
+    (MEMBERS, ["data", "set"], {"missing"}, set()),
+    (MEMBERS, ["data", "set"], set(), {1.0}),
+    (ARRANGE, ["data", "text"], []),
+    (ARRANGE, ["messages"], [0]),
+    (ARRANGE, ["messages"], [0, 0]),
+    (ARRANGE, ["messages"], [0, 1, 1, 1]),
+    (ARRANGE, ["messages"], [0, 10**30]),
+    (ARRANGE, ["messages"], [False, 2]),
+    (REWRITE, ["data", "text"], 0, 10**6, ""),
+    (REWRITE, ["data", "text"], -1, 1, ""),
+    (REWRITE, ["data", "text"], 1, -1, ""),
+    (REWRITE, ["data", "text"], 0, 0, b""),
+    (REWRITE, ["data", "text"], 0, 0, "\ud800"),
 ]
 
 
@@ -153,6 +180,10 @@ def test_what_does_not_fit_is_refused_whole(document: Document, bad: Any) -> Non
         (SPLICE, ["messages"], 0, 1, [7, 8, 9]),
         (APPEND, ["messages"], "end"),
         (TEXT, ["data", "text"], "!"),
+        (REWRITE, ["data", "text"], 0, 1, "?"),
+        (MEMBERS, ["data", "set"], {1.0}, {True}),
+        (EDIT, ["data", "tuple"], [(APPEND, [], 1)]),
+        (ARRANGE, ["messages"], [4, 0]),
         (SET, ["status"], "x"),
         (SPLICE, ["messages"], 0, 5, ["two", 3]),
         (SPLICE, ["messages"], 0, 0, [{"role": "user"}]),
@@ -180,6 +211,29 @@ def test_depth_is_bounded_by_application(document: Document) -> None:
     for op in deeper:
         with pytest.raises(PatchError):
             apply_patch(document, [op])
+
+
+@pytest.mark.parametrize("op", [(REWRITE + 1, ["data"], 1), (EDIT, ["data", "tuple"], [(99, [0])])])
+def test_an_unknown_operation_is_an_error_of_the_reader(document, op):
+    agent = FoldedAgent(genesis("a"), document)
+    before = pack(document)
+    with pytest.raises(UnsupportedFormat, match="upgrade headwater"):
+        apply_all(agent, [[(SET, ["step"], 99), op]])
+    assert (pack(document), agent.inapplicable) == (before, 0)
+
+
+def test_a_text_grows_without_a_copy():
+    document = {**new_document(), "data": {"text": "x" * 4_000_000 + str(1)}}
+    tracemalloc.start()
+    try:
+        for _ in range(50):  # the first ones move the text into traced memory
+            tracemalloc.reset_peak()
+            apply_patch(document, [(TEXT, ["data", "text"], "token")])
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 5_000_000
+    assert document["data"]["text"].endswith("x1" + "token" * 50)
 
 
 def test_patches_are_lists() -> None:

@@ -33,6 +33,7 @@ from headwater.errors import (
     RetryableError,
     UnsupportedValue,
 )
+from headwater.kafka.topics.data_format import data_format
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.messages.inboxes import InboxRequest
 from headwater.log.messages.limits import Allowance, QueueAddress
@@ -212,7 +213,7 @@ class AbstractSession(WorkingCopy, ABC):
             LedgerEntries(document["tool_contexts"]).begin_round()
         self._take_runtime(document, keep_runtime, is_foreign=state.agent_id != self.agent_id)
         self._check_rules(document)
-        ops = diff(self._document, document)
+        ops = diff(self._document, document, data_format=data_format(self._context.config))
         if not ops:
             return document, None
         self._check_size(document, len(pack(document)))

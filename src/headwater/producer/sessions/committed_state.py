@@ -14,7 +14,7 @@ from headwater.state.drafts.draft import Recorder
 from headwater.state.drafts.loans import Place
 from headwater.state.drafts.views import READ_ONLY, View
 from headwater.state.model import Document
-from headwater.state.patch import Undo, roll_back
+from headwater.state.undo import Undo, roll_back
 from headwater.state.values.codec import copy_stored
 from headwater.state.values.conversion import Types
 

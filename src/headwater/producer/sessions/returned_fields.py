@@ -17,7 +17,7 @@ from headwater.errors import ChangeRejected, TooLarge, UnsupportedValue, describ
 from headwater.producer.sessions.committed_state import before_draft
 from headwater.state.drafts.draft import plain
 from headwater.state.drafts.views import MapView
-from headwater.state.patch import MISSING
+from headwater.state.undo import MISSING
 from headwater.state.values.codec import SCALARS
 from headwater.state.values.objects import family_of
 

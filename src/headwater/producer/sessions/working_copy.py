@@ -26,6 +26,7 @@ from headwater.config.convert import LevelLike, as_level
 from headwater.config.levels import Level
 from headwater.diagnostics.tracing import is_tracing
 from headwater.errors import ChangeRejected, Conflict, HeadwaterError, InvalidState, TooLarge
+from headwater.kafka.topics.data_format import data_format
 from headwater.log.checkpoint_markers import Note
 from headwater.log.checkpoints import Checkpoint, noted
 from headwater.log.lifecycle.step_marks import StepMarks
@@ -266,7 +267,7 @@ class WorkingCopy:
             self._roll_back_draft()
         caller = caller or current_caller()
         if caller is not self._drafter:  # views that the last caller kept must stay closed
-            self._recorder, self._drafter = Recorder(self._document, types=self._types), caller
+            self._recorder, self._drafter = self._new_recorder(), caller
             self._recorder.source, self._recorder.watch = self._inbox, self._watch
         view = self._recorder.reset()
         if self._watch.parts or self._watch.inserted:
@@ -526,7 +527,7 @@ class WorkingCopy:
     def _install(self, document: Document, size_bytes: int | None = None) -> None:
         """Replace the document. ``size_bytes`` is an upper bound that saves measuring it."""
         self._document = document
-        self._recorder = Recorder(document, types=self._types)
+        self._recorder = self._new_recorder()
         self._reader = StateReader(self, document, self._types).view
         self._recorder.source = self._reader._recorder.source = self._inbox
         self._recorder.watch = self._reader._recorder.watch = self._watch
@@ -534,6 +535,10 @@ class WorkingCopy:
         self._is_draft_open = False
         self._size_bytes = len(pack(document)) if size_bytes is None else size_bytes
         self._cache_document_fields()
+
+    def _new_recorder(self) -> Recorder:
+        cluster_format = partial(data_format, self._context.config)
+        return Recorder(self._document, types=self._types, data_format=cluster_format)
 
     def _cache_document_fields(self) -> None:
         """Cache what :meth:`_seal` compares a draft with: the ledger of effects, the step, whether

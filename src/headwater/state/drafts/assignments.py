@@ -9,31 +9,37 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from msgspec import Raw
-
 from headwater.state.drafts.loans import Loan
-from headwater.state.drafts.sequence_views import common_ends, lend_items, store_items
+from headwater.state.drafts.sequence_views import lend_items, store_items
 from headwater.state.drafts.views import View
-from headwater.state.patch import REMOVE, SET, SPLICE, keys_in_place
-from headwater.state.values.codec import pack
+from headwater.state.undo import MISSING
+from headwater.state.values.codec import SCALARS
 
 
 def _share_list(replaced: View, container: Any, value: list[Any]) -> bool:
-    """Assign a list that starts or ends with items of the old one. False if it does neither."""
+    """Assign a list that has items of the old one. False if it has none."""
     recorder, old, place = replaced._recorder, replaced._target, replaced._path
-    head, tail = common_ends(old, value, recorder.stands_for)
-    if head + tail == 0:
+    # By the id of what the program may hold for an item: the item, or its lent value.
+    unused = {id(item): item for item in old}
+    lent = {id(loan.value): id(loan.stored) for loan in recorder.loans if id(loan.stored) in unused}
+    new = []
+    added_at = []
+    for index, item in enumerate(value):
+        key = lent.get(id(item)) or id(item._read() if isinstance(item, View) else item)
+        new.append(reused := unused.get(key, MISSING))
+        if reused is MISSING:
+            added_at.append(index)
+        elif type(reused) not in SCALARS:  # the document must not have a container in two places
+            del unused[key]
+    if len(added_at) == len(value):
         return False
-    stop = len(old) - tail
-    inserted = value[head : len(value) - tail]
-    copied, packed = store_items(replaced, inserted, place, head)
-    removed_count = stop - head
-    ops = []
-    if copied or removed_count > 0:
-        ops.append((SPLICE, place, head, removed_count, Raw(packed)))
-    new = old[:head] + copied + old[stop:]
-    recorder.put_patched(container, place, old, new, ops)
-    lend_items(replaced, place, head, inserted, copied)
+
+    added = [value[index] for index in added_at]
+    copies, _ = store_items(replaced, added, place, added_at)
+    for index, copied in zip(added_at, copies, strict=True):
+        new[index] = copied
+    recorder.put_patched(container, place, old, new, recorder.ops_between(place, old, new))
+    lend_items(replaced, place, added_at, added, copies)
     return True
 
 
@@ -46,25 +52,16 @@ def _share_dict(replaced: View, container: Any, value: dict[Any, Any]) -> bool:
         key if type(key) is str and key.isascii() else store_key(key, place): item
         for key, item in value.items()
     }
-    reused = {key for key, item in new.items() if key in old and stands_for(item, old[key])}
-    if not reused:
+    added = {
+        key: item for key, item in new.items() if key not in old or not stands_for(item, old[key])
+    }
+    if len(added) == len(new):
         return False
 
-    in_place = old.keys() if list(old) == list(new) else keys_in_place(old, new)
-    added = {key: item for key, item in new.items() if key not in reused}
     stored = recorder.store_entries(added, place)
-    to_set = {}  # the packed value of each key that needs a SET
     for key in new:
-        if key in reused:
-            new[key] = old[key]
-            if key not in in_place:  # it has moved, so the patch removes it and sets it again
-                to_set[key] = pack(old[key], (*place, key))
-        else:
-            new[key], to_set[key] = stored[key]
-
-    ops: list[Any] = [(REMOVE, (*place, key)) for key in old if key not in in_place]
-    ops += [(SET, (*place, key), Raw(packed)) for key, packed in to_set.items()]
-    recorder.put_patched(container, place, old, new, ops)
+        new[key] = stored[key][0] if key in stored else old[key]
+    recorder.put_patched(container, place, old, new, recorder.ops_between(place, old, new))
     for key, (copied, packed) in stored.items():
         recorder.lend(Loan(added[key], copied, (*place, key), replaced, packed))
     return True

@@ -1,19 +1,20 @@
 """Drafts: an agent changes its state through views, and every change is recorded as it is made.
 
 A draft neither copies nor compares the state, so the cost of a change depends only on its own size.
-The exception is a value that the program can edit without a view. Such a value is compared with its
-stored copy; see `headwater.state.drafts.loans`. The document is changed in place, and
-`Recorder.rollback` undoes the whole change.
+Only an assigned value is compared with the one that it replaces, and a value that the program can
+edit without a view with its stored copy; see `headwater.state.drafts.loans`. The document is
+changed in place, and `Recorder.rollback` undoes the whole change.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, overload
 
 import msgspec
 
 from headwater.errors import ChangeRejected, TooLarge, UnsupportedValue
-from headwater.state.diff import diff_values
+from headwater.state.diff import DIFF_FROM, diff_values
 from headwater.state.drafts.assignments import SHARING
 from headwater.state.drafts.dropped_fields import DraftObjects
 from headwater.state.drafts.loans import Loan, Loans, Place, at, entries_of
@@ -35,21 +36,21 @@ from headwater.state.drafts.views import (
 from headwater.state.ids import IdLike
 from headwater.state.model import FIELDS, AgentState, Document, field_value
 from headwater.state.patch import (
-    REFILL,
-    REINSERT,
+    BASIC_FORMAT,
+    EDIT_FORMAT,
+    MEMBERS,
     SET,
     TEXT,
     TEXT_FROM,
-    UNSET,
-    Undo,
     packed_op,
-    roll_back,
 )
 from headwater.state.runtime import belongings, lifecycle
 from headwater.state.runtime.entries import RUNTIME, is_reserved
 from headwater.state.runtime.inbox import Inbox, MessageSource
+from headwater.state.undo import MISSING, REINSERT, UNMEMBERS, UNSET, Undo, roll_back
 from headwater.state.values.codec import SCALARS, pack
 from headwater.state.values.conversion import MOST_BYTES, NO_TYPES, Proxy, Types, shown_path
+from headwater.state.values.members import can_be_named
 from headwater.state.values.tags import has_tags
 from headwater.state.values.unknown_fields import OUTDATED_CLASSES
 
@@ -83,10 +84,12 @@ class Recorder:
     """A change in progress: the document, the recorded operations, and their undo log.
 
     Not thread-safe. With a ``refusal``, its views are read-only: an attempt to change something
-    raises `ChangeRejected` with that text.
+    raises `ChangeRejected` with that text. ``data_format`` returns the newest format whose
+    operations the patch may have.
     """
 
     __slots__ = (
+        "_data_format",
         "_has_unpacked_sets",
         "_last_grown",
         "_loans",
@@ -111,8 +114,14 @@ class Recorder:
     )
 
     def __init__(
-        self, document: Document, refusal: str | None = None, *, types: Types = NO_TYPES
+        self,
+        document: Document,
+        refusal: str | None = None,
+        *,
+        types: Types = NO_TYPES,
+        data_format: Callable[[], int] = lambda: BASIC_FORMAT,
     ) -> None:
+        self._data_format = data_format
         self.types = types
         self.document = document
         self.refusal = refusal
@@ -126,7 +135,7 @@ class Recorder:
         self.closed = False
         self.ops: list[Any] = []
         """The operations of the patch. Each is a tuple that is added after the document has
-        changed, or None for a gap. Only `record_set` adds a list, and does so beforehand."""
+        changed, or None for a gap. A list stands for a set that is not packed yet."""
         self.undo: Undo = []
         """One entry for each item of ``ops``, added before the document changes. So the two lists
         differ in length only if an exception has interrupted an operation."""
@@ -210,11 +219,7 @@ class Recorder:
         if OUTDATED_CLASSES and self._objects is not None:
             self._objects.check(self.undo, self.ops, self.types)
         if self._has_unpacked_sets:
-            for index, op in enumerate(self.ops):
-                if type(op) is list:
-                    _, path, elements = op
-                    self.ops[index] = (SET, path, _Raw(pack(elements, path)))
-            self._has_unpacked_sets = False
+            self._pack_sets()
         if self.has_gaps:
             return _encode(list(filter(None, self.ops)))
         return _encode(self.ops)
@@ -258,7 +263,7 @@ class Recorder:
             self._replace(loan.parent, container, place, loan.stored, loan.value)
         else:
             stored, _ = edited
-            ops = [packed_op(op) for op in diff_values(place, loan.stored, stored)]
+            ops = self.ops_between(place, loan.stored, stored)
             self.put_patched(container, place, loan.stored, stored, ops)
             self._note_added(stored, place)
 
@@ -505,6 +510,9 @@ class Recorder:
                 return
         elif value is old:
             return
+        if type(old) in (str, bytes) and len(old) >= DIFF_FROM:
+            self.put_stored(container, place, *self.store(value, place))
+            return
         if value_type is str and len(value) <= _SHORT_TEXT and value.isascii():
             # `store` is inlined for speed, and so is `put_patched` below.
             copied, packed = value, _encode(value)
@@ -525,7 +533,7 @@ class Recorder:
             self.lend(Loan(value, new, place, parent, entries=entries_of(value)))
         else:
             copied, packed = self.store(value, place)
-            self.put_patched(container, place, old, copied, [(SET, place, _Raw(packed))])
+            self.put_stored(container, place, copied, packed)
             self.lend(Loan(value, copied, place, parent, packed))
 
     def _append_text(self, container: Any, place: Place, old: str, value: str) -> bool:
@@ -551,8 +559,25 @@ class Recorder:
         self.ops.append((TEXT, place, _Raw(packed)))
         return True
 
+    def ops_between(self, place: Place, old: Any, new: Any) -> list[Any]:
+        """The packed operations that turn ``old``, which is at ``place``, into ``new``."""
+        self._pack_sets()
+        data_format = BASIC_FORMAT if is_reserved(place) else self._data_format()
+        return [packed_op(op) for op in diff_values(place, old, new, data_format=data_format)]
+
+    def put_stored(self, container: Any, place: Place, new: Any, packed: bytes) -> None:
+        """Like `put`, for a value in its stored form, with its bytes."""
+        key = place[-1]
+        old = container.get(key, MISSING) if type(container) is dict else container[key]
+        # The compactor reads Headwater's own entries from the operations that set them.
+        if len(packed) < DIFF_FROM or type(old) is not type(new) or is_reserved(place):
+            ops = [(SET, place, _Raw(packed))]
+        else:
+            ops = self.ops_between(place, old, new)
+        self.put_patched(container, place, old, new, ops)
+
     def put_patched(self, container: Any, place: Place, old: Any, new: Any, ops: list[Any]) -> None:
-        """Like `put`, for a value in its stored form. ``ops`` must turn ``old`` into ``new``."""
+        """Replace ``old`` by the stored form ``new``, and record the ``ops`` that do so."""
         if not ops:  # nothing to record, but the replacement has to be undone
             ops, self.has_gaps = [None], True
         # `undo` must stay as long as `ops`. Repeating an undo entry is harmless.
@@ -560,28 +585,42 @@ class Recorder:
         container[place[-1]] = new
         self.ops += ops
 
-    def record_set(self, path: Place, target: set[Any]) -> None:
-        """Note that a set is about to change. It is packed only once, in `patch`.
+    def change_members(
+        self, path: Place, target: set[Any], removed: set[Any], added: set[Any]
+    ) -> None:
+        """Remove members of a set, which must be its own objects, and add stored forms."""
+        is_partial = self._data_format() >= EDIT_FORMAT and not is_reserved(path)
+        is_partial = is_partial and len(removed) < len(target) and can_be_named(removed)
+        if is_partial:
+            self._pack_sets()
+        self.undo.append((UNMEMBERS, target, removed, added))
+        target -= removed
+        target |= added
+        self._note_added(added, path)
+        if is_partial:
+            self.ops.append(packed_op((MEMBERS, path, removed, added)))
+        else:
+            self._has_unpacked_sets = True
+            self.ops.append([SET, path, target])
 
-        So the operation may include later changes of the same set. That is harmless, because no
-        other operation depends on the elements, and the final value at each path is the same.
+    def _pack_sets(self) -> None:
+        """Pack the sets that are written whole. Each is packed once, for its last operation.
+
+        That operation may include later edits of a set that was removed meanwhile. This is
+        harmless, provided that it is packed before any operation depends on the members.
         """
-        last = self.ops[-1] if self.ops else None
-        if type(last) is list:
-            _, last_path, last_target = last
-            if last_target is target and last_path == path:
-                return
-        self.undo.append((REFILL, target, target.copy()))
-        self._has_unpacked_sets = True
-        self.ops.append([SET, path, target])
-
-    def refill_set(self, path: Place, target: set[Any], elements: set[Any], packed: bytes) -> None:
-        """Replace all elements of a set by stored forms, whose bytes are ``packed``."""
-        self.undo.append((REFILL, target, target.copy()))
-        target.clear()
-        target.update(elements)
-        self._note_added(elements, path)
-        self.ops.append((SET, path, _Raw(packed)))
+        if not self._has_unpacked_sets:
+            return
+        packed_ids = set()
+        for index in reversed(range(len(self.ops))):
+            if type(op := self.ops[index]) is list:
+                _, path, members = op
+                if id(members) in packed_ids:
+                    self.has_gaps, self.ops[index] = True, None
+                else:
+                    self.ops[index] = (SET, path, _Raw(pack(members, path)))
+                    packed_ids.add(id(members))
+        self._has_unpacked_sets = False
 
 
 class _Field[T]:

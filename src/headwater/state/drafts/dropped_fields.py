@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from headwater.errors import ChangeRejected
-from headwater.state.patch import REFILL, UNSPLICE, Undo
 from headwater.state.runtime.entries import OWN_PREFIX, is_reserved
+from headwater.state.undo import REFILL, UNMEMBERS, UNSPLICE, Undo
 from headwater.state.values.codec import pack
 from headwater.state.values.conversion import Types
 from headwater.state.values.objects import declared_fields
@@ -144,6 +144,9 @@ def _removed_by(entry: tuple[Any, ...]) -> list[Any]:
     if code == REFILL:
         (old_content,) = rest
         return _missing_from(container, _items(old_content))
+    if code == UNMEMBERS:
+        removed, _ = rest
+        return list(removed)
     if code == UNSPLICE:
         _, _, old_items, old_size = rest
         if old_items and len(old_items) == old_size:

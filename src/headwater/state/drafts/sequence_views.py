@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, MutableSequence, MutableSet
+from collections.abc import Callable, Iterable, Iterator, MutableSequence, MutableSet, Sequence
 from functools import partial
 from itertools import chain, cycle, islice
 from operator import index as as_index
@@ -12,11 +12,15 @@ from typing import Any
 from msgspec import Raw
 
 from headwater.errors import UnsupportedValue
+from headwater.state.alignment import equal_ends
+from headwater.state.diff import DIFF_FROM, changed_members, is_unchanged
 from headwater.state.drafts.loans import Loan, Place
 from headwater.state.drafts.views import VIEWS, View, value_of
-from headwater.state.patch import APPEND, MISSING, REMOVE, SPLICE, UNSPLICE
-from headwater.state.values.codec import SCALARS, pack
+from headwater.state.patch import APPEND, REMOVE, SPLICE
+from headwater.state.undo import MISSING, UNSPLICE
+from headwater.state.values.codec import SCALARS
 from headwater.state.values.conversion import Types
+from headwater.state.values.members import member_of
 from headwater.state.values.tags import has_tags
 
 _UNMEASURED_ITEMS = 1 << 16
@@ -180,33 +184,44 @@ class ListView(View):
     __rmul__ = __mul__
 
     def _splice(self, start: int, stop: int, items: list[Any]) -> None:
-        """Replace ``[start:stop]`` by ``items``. Unchanged items at either end are not recorded."""
+        """Replace ``[start:stop]`` by ``items``. Unchanged items at either end stay as they are."""
         path = self._writable_path()
         target, recorder = self._target, self._recorder
         old = target[start:stop]
-        head, tail = common_ends(old, items, recorder.stands_for)
+        head, tail = equal_ends(items, old, recorder.stands_for)
         new = items[head : len(items) - tail]
         old = old[head : len(old) - tail]
         if not new and not old:
             return
         start += head
-        copied, packed = store_items(self, new, path, start)
-        recorder.undo.append((UNSPLICE, target, start, len(copied), old, len(target)))
-        target[start : start + len(old)] = copied
-        recorder.ops.append((SPLICE, path, start, len(old), Raw(packed)))
-        lend_items(self, path, start, new, copied)
+        indexes = range(start, start + len(new))
+        copied, packed = store_items(self, new, path, indexes)
+        if old and len(packed) >= DIFF_FROM:
+            changed = target[:start] + copied + target[start + len(old) :]
+            ops = recorder.ops_between(path, target, changed)
+        else:
+            ops = [(SPLICE, path, start, len(old), Raw(packed))]
+        self._record_splice(start, old, copied, ops)
+        lend_items(self, path, indexes, new, copied)
 
     def _reorder(self, ordered: list[Any]) -> None:
         """Put the same items in another order. None is copied, so their views stay valid."""
         path = self._writable_path()
+        target = self._target
+        if not all(map(is_, target, ordered, strict=False)):
+            ops = self._recorder.ops_between(path, target, ordered)
+            self._record_splice(0, target.copy(), ordered, ops)
+
+    def _record_splice(self, start: int, old: list[Any], new: list[Any], ops: list[Any]) -> None:
+        """Replace the items ``old`` by the stored forms ``new``, and record the ``ops`` for it."""
         target, recorder = self._target, self._recorder
-        size = len(target)
-        if all(map(is_, target, ordered, strict=False)):
-            return
-        packed = pack(ordered, path)
-        recorder.undo.append((UNSPLICE, target, 0, size, target.copy(), size))
-        target[:] = ordered
-        recorder.ops.append((SPLICE, path, 0, size, Raw(packed)))
+        if not ops:  # nothing to record, but the replacement has to be undone
+            ops, recorder.has_gaps = [None], True
+        # `undo` must stay as long as `ops`, so entries that do nothing follow the first.
+        padding = [(UNSPLICE, target, 0, 0, (), 0)] * (len(ops) - 1)
+        recorder.undo += [(UNSPLICE, target, start, len(new), old, len(target)), *padding]
+        target[start : start + len(old)] = new
+        recorder.ops += ops
 
 
 class MessagesView(ListView):
@@ -261,11 +276,9 @@ class SetView(View):
     def add(self, element: Any) -> None:
         """As `set.add`."""
         path = self._writable_path()
-        target = self._target
         if element not in self:
             stored, _ = self._recorder.store({element}, path)
-            self._recorder.record_set(path, target)
-            target.update(stored)
+            self._recorder.change_members(path, self._target, set(), stored - self._target)
             if has_tags(stored):
                 self._watch_copy(element)
 
@@ -282,8 +295,7 @@ class SetView(View):
         stored = self._stored_element(element)
         if stored not in target:
             raise KeyError(element)
-        self._recorder.record_set(path, target)
-        target.remove(stored)
+        self._recorder.change_members(path, target, {member_of(target, stored)}, set())
 
     def pop(self) -> Any:
         """As `set.pop`."""
@@ -291,8 +303,9 @@ class SetView(View):
         target = self._target
         if not target:
             raise KeyError("pop from an empty set")
-        self._recorder.record_set(path, target)
-        return self._recorder.load(target.pop())
+        member = next(iter(target))
+        self._recorder.change_members(path, target, {member}, set())
+        return self._recorder.load(member)
 
     def clear(self) -> None:
         """As `set.clear`."""
@@ -315,7 +328,8 @@ class SetView(View):
         self._apply(set.symmetric_difference_update, other)
 
     def __ior__(self, other: Any) -> SetView:
-        return self._apply(set.__ior__, other)
+        is_set = isinstance(other, set | frozenset | SetView)
+        return self._apply(set.update if is_set else set.__ior__, other)
 
     def __iand__(self, other: Any) -> SetView:
         return self._apply(set.__iand__, other)
@@ -334,17 +348,29 @@ class SetView(View):
             for other in map(value_of, others)
         ]
         path = self._writable_path()
-        target = self._target
+        target, recorder = self._target, self._recorder
+        if method is set.update and self._add_plain(path, set().union(*operands)):
+            return self
         changed = self._plain().copy()
         if method(changed, *operands) is NotImplemented:
             raise TypeError(f"not a set: {type(others[0]).__name__}")
-        stored, packed = self._recorder.types.store(changed, path, self._recorder.objects.origins)
-        if packed != pack(target, path):
-            self._recorder.refill_set(path, target, stored, packed)
+        stored, _ = recorder.types.store(changed, path, recorder.objects.origins)
+        if not is_unchanged(target, stored):
+            recorder.change_members(path, target, *changed_members(target, stored))
             if has_tags(stored):
                 given = chain.from_iterable(operands)
                 self._watch_copy([element for element in given if element in changed])
         return self
+
+    def _add_plain(self, path: Place, elements: set[Any]) -> bool:
+        """Add elements without visiting the set. False if they may equal a tagged member."""
+        recorder = self._recorder
+        if recorder.types.members or not SCALARS.issuperset(map(type, elements)):
+            return False
+        stored, _ = recorder.store(elements, path)
+        if added := stored - self._target:
+            recorder.change_members(path, self._target, set(), added)
+        return True
 
     def __or__(self, other: Any) -> Any:
         return self._plain() | value_of(other)
@@ -405,38 +431,27 @@ VIEWS[list] = ListView
 VIEWS[set] = SetView
 
 
-def common_ends(
-    old: list[Any], new: list[Any], stands_for: Callable[[Any, Any], bool]
-) -> tuple[int, int]:
-    """The number of items at the start, and at the end, that ``new`` reuses from ``old``."""
-    limit = min(len(old), len(new))
-    head = 0
-    while head < limit and stands_for(new[head], old[head]):
-        head += 1
-    limit -= head
-    tail = 0
-    while tail < limit and stands_for(new[-1 - tail], old[-1 - tail]):
-        tail += 1
-    return head, tail
-
-
-def store_items(view: View, items: list[Any], path: Place, start: int) -> tuple[list[Any], bytes]:
-    """`Recorder.store` for items that go into the list at ``path``, from the index ``start`` on."""
+def store_items(
+    view: View, items: list[Any], path: Place, indexes: Sequence[int]
+) -> tuple[list[Any], bytes]:
+    """`Recorder.store` for items that go into the list at ``path``, at these indexes."""
     recorder = view._recorder
     try:
         return recorder.store(items, path)
     except UnsupportedValue:
         # Find the item again, so that the error names its index in the state's list.
-        for index, item in enumerate(items, start):
+        for index, item in zip(indexes, items, strict=True):
             recorder.store(item, (*path, index))
         raise
 
 
-def lend_items(view: View, path: Place, start: int, items: list[Any], copies: list[Any]) -> None:
-    """`Recorder.lend` for the items that were inserted into a list from the index ``start`` on."""
+def lend_items(
+    view: View, path: Place, indexes: Sequence[int], items: list[Any], copies: list[Any]
+) -> None:
+    """`Recorder.lend` for the items that were inserted into a list at these indexes."""
     if SCALARS.issuperset(map(type, copies)):
         return
-    for index, (item, copied) in enumerate(zip(items, copies, strict=True), start):
+    for index, item, copied in zip(indexes, items, copies, strict=True):
         view._recorder.lend(Loan(item, copied, (*path, index), view))
 
 

@@ -31,13 +31,12 @@ from functools import partial
 from typing import Any, NoReturn, Protocol, TypeVar
 from uuid import UUID
 
-from msgspec import Raw
-
 from headwater.errors import ChangeRejected, PathItem, UnsupportedValue, format_path
 from headwater.state.drafts.dropped_fields import DraftObjects
 from headwater.state.drafts.loans import Loan, Loans, Place, at, pairs_of
 from headwater.state.model import Document
-from headwater.state.patch import MISSING, REFILL, REMOVE, SET, Undo
+from headwater.state.patch import REMOVE, SET
+from headwater.state.undo import MISSING, REFILL, Undo
 from headwater.state.values.codec import MAX_DEPTH, SCALARS, TOO_DEEP, copy_stored
 from headwater.state.values.conversion import Proxy, Types, shown_path
 from headwater.state.values.equivalents import as_builtin
@@ -62,6 +61,7 @@ class _Recorder(Protocol):
     """
 
     document: Document
+    has_gaps: bool
     ops: list[Any]
     popped: dict[int, View]
     refusal: str | None
@@ -99,14 +99,15 @@ class _Recorder(Protocol):
     def put(
         self, parent: View | None, container: Any, place: Place, old: Any, value: Any
     ) -> None: ...
+    def ops_between(self, place: Place, old: Any, new: Any) -> list[Any]: ...
+    def put_stored(self, container: Any, place: Place, new: Any, packed: bytes) -> None: ...
     def put_patched(
         self, container: Any, place: Place, old: Any, new: Any, ops: list[Any]
     ) -> None: ...
     def note_removal(self, target: dict[str, Any], key: str) -> None: ...
     def note_removed_edit(self) -> None: ...
-    def record_set(self, path: Place, target: set[Any]) -> None: ...
-    def refill_set(
-        self, path: Place, target: set[Any], elements: set[Any], packed: bytes
+    def change_members(
+        self, path: Place, target: set[Any], removed: set[Any], added: set[Any]
     ) -> None: ...
 
 
@@ -447,8 +448,7 @@ class MapView(View):
         # All values are converted before the first one is assigned.
         for key, (copied, packed) in recorder.store_entries(new, path).items():
             place = (*path, key)
-            old = target.get(key, MISSING)
-            recorder.put_patched(target, place, old, copied, [(SET, place, Raw(packed))])
+            recorder.put_stored(target, place, copied, packed)
             recorder.lend(Loan(new[key], copied, place, self, packed))
 
     def clear(self) -> None:

@@ -69,7 +69,7 @@ def test_a_change_is_recorded_as_small_operations(recorder: Recorder, state: Sta
         (lambda s: s.data.clear(), [(SET, ["data"], {})]),
         (lambda s: s.data.update(a=1, text="x" * 100), [(SET, ["data", "a"], 1)]),
         (lambda s: setattr(s, "messages", s.messages[2:]), [(SPLICE, ["messages"], 0, 2, [])]),
-        (lambda s: setattr(s, "messages", [*s.messages, 7]), [(SPLICE, ["messages"], 5, 0, [7])]),
+        (lambda s: setattr(s, "messages", [*s.messages, 7]), [(APPEND, ["messages"], 7)]),
         (
             lambda s: setattr(s, "messages", [m for m in s.messages if m["n"] != 2]),
             [(SPLICE, ["messages"], 2, 1, [])],

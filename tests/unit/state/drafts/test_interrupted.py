@@ -15,7 +15,20 @@ from headwater.errors import ChangeRejected, InvalidState
 from headwater.state import patch as patch_module
 from headwater.state.drafts.draft import Recorder, StateView
 from headwater.state.model import new_document
-from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, Op, apply_patch, decode_patch
+from headwater.state.patch import (
+    APPEND,
+    ARRANGE,
+    EDIT,
+    MEMBERS,
+    REMOVE,
+    REWRITE,
+    SET,
+    SPLICE,
+    TEXT,
+    Op,
+    apply_patch,
+    decode_patch,
+)
 from headwater.state.values.codec import canonical, copy_value
 
 CORE = headwater.state.__path__[0]
@@ -35,6 +48,12 @@ OPS: list[Op] = [
     (SPLICE, ["messages"], 0, 2, [7, 8, 9]),
     (SPLICE, ["data", "list"], 0, 3, []),
     (TEXT, ["data", "text"], "more"),
+    (REWRITE, ["data", "text"], 3, 2, "y"),
+    (MEMBERS, ["data", "tags"], {1}, {1.0, 3}),
+    (ARRANGE, ["messages"], [4, 0]),
+    (ARRANGE, ["data"], [4, 0]),
+    (SET, ["task"], (1, [2])),
+    (EDIT, ["task"], [(APPEND, [1], 3)]),
 ]
 
 
@@ -103,7 +122,7 @@ def test_an_interrupted_patch_changes_nothing() -> None:
 def test_an_interrupted_draft_can_be_taken_back() -> None:
     """At whichever line the exception comes, the rollback gives the document as it was."""
     document = copy_value(DOCUMENT)
-    recorder = Recorder(document)
+    recorder = Recorder(document, data_format=lambda: 5)
     for _ in _interrupt(lambda: _program(recorder.view)):
         recorder.rollback()
         assert canonical(document) == canonical(DOCUMENT)
@@ -112,7 +131,7 @@ def test_an_interrupted_draft_can_be_taken_back() -> None:
 def test_a_change_that_goes_on_after_an_exception_is_whole_or_refused() -> None:
     """Where the agent's own code catches the exception, its patch has all that its state shows."""
     document = copy_value(DOCUMENT)
-    recorder = Recorder(document)
+    recorder = Recorder(document, data_format=lambda: 5)
     outcomes = set()
     for _ in _interrupt(lambda: _program(recorder.view)):
         recorder.view.step = 99
