@@ -326,9 +326,15 @@ def _text(document: Document, path: Path, op: Op, undo: Undo) -> None:
     if type(value) is not str or type(text) is not str:
         raise PatchError(f"{format_path(path)} and the text to append must both be str")
     undo.append((UNTEXT, container, key, len(value)))
-    # Python extends a text without a copy if a local variable is its only reference. This is one line
-    # without a call, so no signal's handler, debugger or other thread meets the None.
-    container[key] = None; value += text; container[key] = value  # noqa: E702  # fmt: skip
+    # Python extends a text without a copy if a local variable is its only reference. No call comes
+    # between these lines, so no other thread meets the None.
+    try:
+        container[key] = None
+        value += text
+        container[key] = value
+    except BaseException:
+        container[key] = value
+        raise
 
 
 def _edit(document: Document, path: Path, op: Op, undo: Undo) -> None:

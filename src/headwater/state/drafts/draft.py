@@ -45,7 +45,7 @@ from headwater.state.patch import (
     packed_op,
 )
 from headwater.state.runtime import belongings, lifecycle
-from headwater.state.runtime.entries import RUNTIME, is_reserved
+from headwater.state.runtime.entries import RUNTIME, is_reserved, is_runtime_entry
 from headwater.state.runtime.inbox import Inbox, MessageSource
 from headwater.state.undo import MISSING, REINSERT, UNMEMBERS, UNSET, Undo, roll_back
 from headwater.state.values.codec import SCALARS, pack
@@ -525,7 +525,8 @@ class Recorder:
 
     def _replace(self, parent: Any, container: Any, place: Place, old: Any, value: Any) -> None:
         """Assign a value that is not a scalar. Items that it reuses from ``old`` are not copied."""
-        share = SHARING.get(type(value)) if type(value) is type(old) else None
+        may_share = type(value) is type(old) and not is_runtime_entry(place)
+        share = SHARING.get(type(value)) if may_share else None
         if share is not None and share(View(self, old, place, parent), container, value):
             new = container[place[-1]]
             self.loans.note_successor(old, new)

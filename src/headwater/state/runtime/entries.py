@@ -57,6 +57,13 @@ def is_reserved(place: Sequence[PathItem]) -> bool:
     return has_reserved_keys and len(place) > 1 and str(place[1]).startswith(OWN_PREFIX)
 
 
+def is_runtime_entry(place: Sequence[PathItem]) -> bool:
+    """Whether a path names one entry. An assignment to it must be one SET, from which the compactor
+    and a repair read the entry without the state.
+    """
+    return len(place) == 3 and place[1] == RUNTIME and place[0] == _FIELD
+
+
 def runtime_of(document: Document) -> Mapping[str, Any]:
     """The entries by name, in their stored forms."""
     entries = document[_FIELD].get(RUNTIME)

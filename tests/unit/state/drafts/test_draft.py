@@ -356,3 +356,18 @@ def test_an_argument_that_changes_the_state_is_read_first(
     assert state.data["tags"] == {1, 2, 3}
     apply_patch(elsewhere, decode_patch(recorder.patch()))
     assert canonical(elsewhere) == canonical(recorder.document)
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        (NEXT, {"topics": ["a"], "until": None}, {"topics": ["b"], "until": None}),
+        (CURSOR, [3, [2], [], []], [3, [], [], []]),
+    ],
+)
+def test_a_runtime_entry_is_set_whole_even_if_it_keeps_a_part(recorder, name, old, new):
+    set_runtime(recorder, name, old)
+    recorder.write_back()
+    recorder.reset()
+    set_runtime(recorder, name, new)
+    assert _ops(recorder) == [(SET, ["tool_contexts", RUNTIME, name], new)]

@@ -17,8 +17,8 @@ from headwater.testing.cluster import MemoryCluster
 from tests.support.pages import applied
 
 SIZE = 300
-MOST_BYTES = 900
-"""For all events of one edit. Each value has at least three times as many."""
+MOST_BYTES = 1500
+"""For all events of one edit, with a turn's own 900. Each value has 7,000 or more."""
 
 
 @dataclass
@@ -234,9 +234,9 @@ def test_a_watch_gets_json_patch_for_every_edit(name):
         with agent.change() as state:
             state.data["v"] = make()
         live = harness.hw.watch("a", after=0)
-        shown = applied(None, next(live).patch)
+        shown = applied(None, next(live))
         with agent.change() as state:
             edit(state.data)
         update = next(live)
         assert next(harness.hw.watch("a", after=1)) == update
-        assert applied(shown, update.patch) == json_value(harness.hw.recover("a").agent.document)
+        assert applied(shown, update) == json_value(harness.hw.recover("a").agent.document)
