@@ -382,7 +382,7 @@ def _arrange(document: Document, path: Path, op: Op, undo: Undo) -> None:
         old_items = target.copy()
         undo.append((UNSPLICE, target, 0, size, old_items, size))
         target[:] = [old_items[position] for position in positions]
-    else:
+    elif type(target) is dict:
         entries = list(target.items())
         arranged = dict([entries[position] for position in positions])
         undo.append((REFILL, target, target.copy()))
