@@ -45,7 +45,9 @@ def aligned(old: Keys, new: Keys) -> list[Match]:
     new_rest = [new[index] for index in new_indexes]
     if old_rest == new_rest:
         return list(zip(old_indexes, new_indexes, strict=True))
-    matches = _with_fewest_edits(old_rest, new_rest) or _by_unique_keys(old_rest, new_rest)
+    has_repeats = len(old_rest) + len(new_rest) > 2 * len(common)
+    matches = _with_fewest_edits(old_rest, new_rest) if has_repeats else []
+    matches = matches or _by_unique_keys(old_rest, new_rest)
     return [(old_indexes[left], new_indexes[right]) for left, right in matches]
 
 

@@ -10,36 +10,19 @@ from collections.abc import Callable
 from typing import Any
 
 from headwater.state.drafts.loans import Loan
-from headwater.state.drafts.sequence_views import lend_items, store_items
+from headwater.state.drafts.new_items import NewItems
 from headwater.state.drafts.views import View
-from headwater.state.undo import MISSING
-from headwater.state.values.codec import SCALARS
 
 
 def _share_list(replaced: View, container: Any, value: list[Any]) -> bool:
     """Assign a list that has items of the old one. False if it has none."""
     recorder, old, place = replaced._recorder, replaced._target, replaced._path
-    # By the id of what the program may hold for an item: the item, or its lent value.
-    unused = {id(item): item for item in old}
-    lent = {id(loan.value): id(loan.stored) for loan in recorder.loans if id(loan.stored) in unused}
-    new = []
-    added_at = []
-    for index, item in enumerate(value):
-        key = lent.get(id(item)) or id(item._read() if isinstance(item, View) else item)
-        new.append(reused := unused.get(key, MISSING))
-        if reused is MISSING:
-            added_at.append(index)
-        elif type(reused) not in SCALARS:  # the document must not have a container in two places
-            del unused[key]
-    if len(added_at) == len(value):
+    items = NewItems(replaced, old, value)
+    if not items.reuses_any:
         return False
-
-    added = [value[index] for index in added_at]
-    copies, _ = store_items(replaced, added, place, added_at)
-    for index, copied in zip(added_at, copies, strict=True):
-        new[index] = copied
+    new = items.stored(place, 0)
     recorder.put_patched(container, place, old, new, recorder.ops_between(place, old, new))
-    lend_items(replaced, place, added_at, added, copies)
+    items.lend(place, 0)
     return True
 
 

@@ -148,11 +148,9 @@ def _removed_by(entry: tuple[Any, ...]) -> list[Any]:
         removed, _ = rest
         return list(removed)
     if code == UNSPLICE:
-        _, _, old_items, old_size = rest
-        if old_items and len(old_items) == old_size:
-            # Sorting replaces a whole list by its own items, which is no removal.
-            return _missing_from(container, old_items)
-        return list(old_items)
+        _, count, old_items, _ = rest
+        # Sorting or filtering replaces items by some of themselves, which is no removal.
+        return _missing_from(container, old_items) if count and old_items else list(old_items)
     _, old_value, *_ = rest  # UNSET or REINSERT
     return [old_value]
 

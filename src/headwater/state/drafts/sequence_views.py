@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, MutableSequence, MutableSet, Sequence
+from collections.abc import Callable, Iterable, Iterator, MutableSequence, MutableSet
 from functools import partial
 from itertools import chain, cycle, islice
 from operator import index as as_index
@@ -15,6 +15,7 @@ from headwater.errors import UnsupportedValue
 from headwater.state.alignment import equal_ends
 from headwater.state.diff import DIFF_FROM, changed_members, is_unchanged
 from headwater.state.drafts.loans import Loan, Place
+from headwater.state.drafts.new_items import NewItems
 from headwater.state.drafts.views import VIEWS, View, value_of
 from headwater.state.patch import APPEND, REMOVE, SPLICE
 from headwater.state.undo import MISSING, UNSPLICE
@@ -194,15 +195,15 @@ class ListView(View):
         if not new and not old:
             return
         start += head
-        indexes = range(start, start + len(new))
-        copied, packed = store_items(self, new, path, indexes)
-        if old and len(packed) >= DIFF_FROM:
-            changed = target[:start] + copied + target[start + len(old) :]
+        inserted = NewItems(self, old, new)
+        stored = inserted.stored(path, start)
+        if inserted.reuses_any or (old and len(inserted.packed) >= DIFF_FROM):
+            changed = target[:start] + stored + target[start + len(old) :]
             ops = recorder.ops_between(path, target, changed)
         else:
-            ops = [(SPLICE, path, start, len(old), Raw(packed))]
-        self._record_splice(start, old, copied, ops)
-        lend_items(self, path, indexes, new, copied)
+            ops = [(SPLICE, path, start, len(old), Raw(inserted.packed))]
+        self._record_splice(start, old, stored, ops)
+        inserted.lend(path, start)
 
     def _reorder(self, ordered: list[Any]) -> None:
         """Put the same items in another order. None is copied, so their views stay valid."""
@@ -429,30 +430,6 @@ MutableSequence.register(ListView)
 MutableSet.register(SetView)
 VIEWS[list] = ListView
 VIEWS[set] = SetView
-
-
-def store_items(
-    view: View, items: list[Any], path: Place, indexes: Sequence[int]
-) -> tuple[list[Any], bytes]:
-    """`Recorder.store` for items that go into the list at ``path``, at these indexes."""
-    recorder = view._recorder
-    try:
-        return recorder.store(items, path)
-    except UnsupportedValue:
-        # Find the item again, so that the error names its index in the state's list.
-        for index, item in zip(indexes, items, strict=True):
-            recorder.store(item, (*path, index))
-        raise
-
-
-def lend_items(
-    view: View, path: Place, indexes: Sequence[int], items: list[Any], copies: list[Any]
-) -> None:
-    """`Recorder.lend` for the items that were inserted into a list at these indexes."""
-    if SCALARS.issuperset(map(type, copies)):
-        return
-    for index, item, copied in zip(indexes, items, copies, strict=True):
-        view._recorder.lend(Loan(item, copied, (*path, index), view))
 
 
 def _bounded_list(values: Iterable[Any], types: Types, path: Place) -> list[Any]:

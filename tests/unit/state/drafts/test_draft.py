@@ -20,7 +20,8 @@ from headwater.state.patch import (
     apply_patch,
     decode_patch,
 )
-from headwater.state.runtime.entries import CURSOR, NEXT, RUNTIME, set_runtime
+from headwater.state.runtime.entries import NEXT, RUNTIME, set_runtime
+from headwater.state.runtime.inbox import CURSOR
 from headwater.state.values.codec import MAX_DEPTH, canonical, copy_value, pack, same, unpack
 
 
