@@ -18,7 +18,7 @@ from headwater.backup import format as segments
 from headwater.backup.names import Offsets
 from headwater.encryption import keyring, records
 from headwater.encryption.keys import DataKey
-from headwater.errors import HeadwaterError
+from headwater.errors import HeadwaterError, UnsupportedFormat
 from headwater.log import checkpoint_markers, checkpoints, large_patches
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import FoldedAgent, apply_stored, fold, new_agent
@@ -102,7 +102,10 @@ def records_to_begin():
 
 def patch(data):
     agent = FoldedAgent(HEAD, unpack(STATE))
-    apply_stored(agent, data)
+    try:
+        apply_stored(agent, data)
+    except UnsupportedFormat:  # an unknown operation
+        agent.inapplicable = 1
     assert not agent.inapplicable or pack(agent.document) == STATE, "half of a patch was applied"
     typed(pack, agent.document)
     typed(decode_patch, data)

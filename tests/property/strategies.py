@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 
 from headwater.state.model import Document, new_document
-from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT
+from headwater.state.patch import APPEND, ARRANGE, EDIT, MEMBERS, REMOVE, REWRITE, SET, SPLICE, TEXT
 
 
 def examples(thorough: int) -> int:
@@ -125,14 +125,27 @@ def paths(deepest: int = 3) -> st.SearchStrategy[list[Any]]:
     )
 
 
+_inner_paths = st.lists(st.integers(0, 1), max_size=2)
+_inner_ops = st.tuples(st.sampled_from([SET, APPEND]), _inner_paths, values).map(list)
+_members = st.sets(everything.hashables, max_size=2)
+
 ops = st.one_of(
     st.tuples(st.just(SET), paths(), values),
     st.tuples(st.just(REMOVE), paths()),
     st.tuples(st.just(APPEND), paths(1), values),
     st.tuples(st.just(SPLICE), paths(1), st.integers(-1, 4), st.integers(-1, 3), lists),
     st.tuples(st.just(TEXT), paths(), texts),
+    st.tuples(st.just(EDIT), paths(1), st.lists(_inner_ops, max_size=2)),
+    st.tuples(st.just(MEMBERS), paths(1), _members, _members),
+    st.tuples(st.just(ARRANGE), paths(1), st.lists(st.integers(0, 2), min_size=2, max_size=4)),
+    st.tuples(st.just(REWRITE), paths(1), st.integers(-1, 2), st.integers(-1, 2), texts),
 )
 """Operations of the right form, which apply to some documents."""
+
+
+def _is_of_a_newer_release(op: Any) -> bool:
+    return type(op) in (list, tuple) and len(op) > 1 and type(op[0]) is int and op[0] > REWRITE
+
 
 rubbish = st.one_of(
     values,
@@ -140,5 +153,5 @@ rubbish = st.one_of(
     st.tuples(st.integers(-1, 6) | values, paths() | values, values),
     st.tuples(st.integers(-1, 6) | values, paths() | values),
     st.tuples(st.just(SPLICE), paths(1) | values, integers | values, integers | values, values),
-)
+).filter(lambda op: not _is_of_a_newer_release(op))
 """What a broken writer might put in an operation's place."""

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from headwater.errors import UndecodableRecord, UnsupportedFormat, UnsupportedValue
+from headwater.errors import UndecodableRecord, UnsupportedValue
 from headwater.log.fold import FoldedAgent, apply_all, genesis
 from headwater.state.change_summary import describe
 from headwater.state.diff import diff
@@ -201,7 +201,7 @@ def test_apply_diff_of_lists(old: list[int], new: list[int]) -> None:
 def _apply_if_possible(document: Document, ops: Any) -> bool:
     try:
         apply_patch(document, ops)
-    except PatchError, UnsupportedFormat:
+    except PatchError:
         return False
     return True
 
