@@ -32,7 +32,7 @@ from headwater.tiers import Tier
 from .copier import HOLD, Copier, Copies, SnapshotCopier
 from .moments import Copied, MomentTaker
 from .routes import RouteCopier
-from .source_cluster import Pins, SourceCluster, begin, check
+from .source_cluster import Pins, SourceCluster, begin, check, note_upgrade
 
 log = logging.getLogger("headwater.backup")
 
@@ -267,7 +267,10 @@ class Backup:
         self._errors, self._busy_since_s = [], time.monotonic()
         with trying_again("the backup", self._errors):
             check(self._archive, self._manifest)
+            # Before records of a new format are copied, and again for an upgrade during the pass.
+            self._manifest = note_upgrade(self._archive, self._source, self._manifest)
             self._copy(copiers, stop)
+            self._manifest = note_upgrade(self._archive, self._source, self._manifest)
         self._failed = (self._failed[0] + 1, self._errors[0]) if self._errors else (0, "")
         self._busy_since_s = None
         self._pins.end_pass()
@@ -419,7 +422,7 @@ def run_once(
         stack.callback(source.close)
         pins = Pins(config)
         stack.callback(pins.close)
-        begin(archive, source)
+        manifest = begin(archive, source)
         bucket = check_bucket(tier.address)
         _log_bucket(bucket)
         pins.bucket_problem = bucket.problem or ""
@@ -454,6 +457,7 @@ def run_once(
                 copier.erase()
             with _noting(f"partition {partition}", failed):
                 copier.reencrypt()
+        note_upgrade(archive, source, manifest)
         if failed:
             raise failed[0]
         return {partition: copier.copies for partition, copier in copied.items()}

@@ -23,7 +23,7 @@ from headwater.kafka.consume.offset_survey import OffsetSurvey
 from headwater.kafka.consume.prefetch import PrefetchingPool, Spans, prefetching
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.produce.writer import OnDemandWriter, open_writer
-from headwater.kafka.topics.layout import topics_created_at
+from headwater.kafka.topics.layout import topics_created_at, writable_format
 from headwater.kafka.topics.positions import PositionCheck
 from headwater.local import backup_dir
 from headwater.log.checkpoints import POLICY_KEY
@@ -196,8 +196,12 @@ class SourceCluster:
             prefix=self.config.prefix,
             cluster_id=str(clients.metadata(clients.admin(self.config), self.config).cluster_id),
             created_at=topics_created_at(self._readers),
-            format=FORMAT,
+            format=self.format(),
         )
+
+    def format(self) -> int:
+        """The cluster's format, as the layout names it now."""
+        return writable_format(list(self._readers.topic("layout").scan(0)))
 
     def close(self) -> None:
         """Disconnect."""
@@ -223,12 +227,22 @@ def begin(archive: Archive, source: SourceCluster) -> Manifest:
     ours = source.manifest()
     theirs = archive.begin(ours)
     _compare(theirs, ours)
-    if theirs.format != ours.format:
+    if (theirs.format or 0) < (ours.format or 0):
         archive.tier.save(MANIFEST_KEY, encode_manifest(ours))
     elif archive.tier.master_key is not None:
         # Each pass reads the manifest first, so a process without this key changes nothing here.
         archive.tier.reencrypt(MANIFEST_KEY)
     return ours
+
+
+def note_upgrade(archive: Archive, source: SourceCluster, ours: Manifest) -> Manifest:
+    """The manifest, with the new format if the cluster was upgraded since ``ours``."""
+    if ours.format == FORMAT or (found := source.format()) == ours.format:
+        return ours
+    upgraded = replace(ours, format=found)
+    check(archive, ours)
+    archive.tier.save(MANIFEST_KEY, encode_manifest(upgraded))
+    return upgraded
 
 
 def check(archive: Archive, ours: Manifest) -> None:

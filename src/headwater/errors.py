@@ -44,7 +44,7 @@
         ├── Conflict                another writer came first; carries the newer state
         │   ├── InputRevoked            a transaction's input is another consumer's, or was consumed
         │   └── OutcomeUnknown          and the log no longer tells whether this change counts
-        ├── OutdatedService         a service or node runs a release that is too old
+        ├── OutdatedService         a process runs a release that is too old
         ├── AgentOwned              another process owns the agent
         ├── InboxFull               an agent has too many unread messages
         ├── ResultTimeout           an agent has not finished or replied yet (also a TimeoutError)
@@ -385,7 +385,7 @@ class InputRevoked(Conflict):
 
 
 class OutdatedService(RetryableError):
-    """A service or node runs a release that is too old; the message names it."""
+    """A process runs a release that is too old; the message names it."""
 
 
 class AgentOwned(RetryableError):

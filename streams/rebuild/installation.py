@@ -254,7 +254,7 @@ class Installation:
         key = first_data_key(self._layout)
         lock.set_layout(
             encode_layout(self.partitions, max(self.identities)),
-            recorded_format(self._layout) or OLDEST_FORMAT,
+            recorded_format(read_layout(self.config)) or OLDEST_FORMAT,  # an upgrade takes no lock
             *([] if key is None else [encryption_headers(key)]),
             binding.binding_headers(here.rebuilding() if is_rebuilding else here),
         )

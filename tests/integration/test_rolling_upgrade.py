@@ -10,16 +10,21 @@ import pytest
 
 import headwater
 from benchmarks.cluster import make_topic
+from headwater.backup.archive import Archive
 from headwater.errors import AgentNotFound
 from headwater.fleet.processes import read_processes
 from headwater.kafka import clients
+from headwater.kafka.topics.data_format import data_format
 from headwater.log.lifecycle.entry import LIFE_KEY, NO_LIFE, decode_life
 from headwater.recovery.index import read_newest
+from headwater.tiers import open_tier
 from tests.support import chatting, ordering
 from tests.support.clusters import fresh_config
-from tests.support.earlier import LAST_RELEASE, releases
+from tests.support.earlier import LAST_RELEASE, earlier_cluster, releases
 from tests.support.fleet import await_compacted
+from tests.support.formats import folds
 from tests.support.processes import count_down, environment, eventually, programs
+from tests.support.stored import command
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -30,6 +35,14 @@ PROCESSES = {
     "strategies": ["heal"],
 }
 
+OPEN_ACCOUNTS = (
+    "import headwater, ordering\nwith headwater.connect() as c: ordering.open_accounts(c)"
+)
+READ_TAGS = """
+import headwater
+with headwater.connect() as hw:
+    print(*hw.get("tags").state.data["tags"] - set(range(100)))
+"""
 BY_FORMAT_3 = """
 import sys, time, headwater, ordering
 name = sys.argv[1]
@@ -54,8 +67,8 @@ def test_lives_of_format_3_continue_after_a_stop(headwater_kafka, tmp_path):
     words["backup"] = ["backup", "run", "--to", str(tmp_path / "backup"), "--interval", "2s"]
 
     def by_format_3(name):
-        command = [sys.executable, "-c", BY_FORMAT_3, name]
-        subprocess.run(command, env=environment(config) | old, check=True)
+        line = [sys.executable, "-c", BY_FORMAT_3, name]
+        subprocess.run(line, env=environment(config) | old, check=True)
 
     def sent():
         return int(progress.read_text() or 0) if progress.exists() else 0
@@ -115,76 +128,124 @@ def life_in_index(hw, agent_id):
     return decode_life(value) if value else NO_LIFE
 
 
-@pytest.mark.timeout(900)
-def test_a_fleet_of_the_last_release_is_replaced_under_load(headwater_kafka, tmp_path):
-    config = fresh_config(headwater_kafka, partitions=4, lease="10s", profile="default")
-    make_topic(config, topic := f"chats-{config.prefix}in", 3)
-    for module in (chatting, ordering):
-        shutil.copy(module.__file__, tmp_path)
-    old, new = releases(LAST_RELEASE, tmp_path, CHATS=str(tmp_path), CHATS_TOPIC=topic)
-    words = fleet_commands(tmp_path)
-    orders, calls = 20, tmp_path / "calls"
+class ChattingFleet:
+    """Services, nodes and two programs that keep chats busy, in releases ``old`` and ``new``."""
 
-    def python(release, *arguments):
-        return subprocess.check_output(
-            [sys.executable, *arguments], env=environment(config) | release
+    def __init__(self, config, started, tmp_path):
+        make_topic(config, topic := f"chats-{config.prefix}in", 3)
+        for module in (chatting, ordering):
+            shutil.copy(module.__file__, tmp_path)
+        self.config, self.started, self.folder = config, started, tmp_path
+        self.old, self.new = releases(
+            LAST_RELEASE, tmp_path, CHATS=str(tmp_path), CHATS_TOPIC=topic
         )
+        self.words = fleet_commands(tmp_path)
+        self.running, self.clients, self.calls = {}, {}, tmp_path / "calls"
+        self.calls.touch()
 
-    def rounds(name):
-        return path.stat().st_size if (path := tmp_path / f"{name}.rounds").exists() else 0
+    def python(self, release, *arguments):
+        env = environment(self.config) | release
+        return subprocess.check_output([sys.executable, *arguments], env=env)
 
-    def await_progress(when):
+    def start(self):
+        self.python(self.old, "-c", OPEN_ACCOUNTS)
+        for name, task in self.words.items():
+            self.running[name] = self.started.start(name, "headwater", task, **self.old)
+        for name, release in (("old", self.old), ("new", self.new)):
+            self.clients[name] = self.started.start(f"client-{name}", "chatting", [name], **release)
+        self.await_progress("before the upgrade")
+
+    def replace(self, names, release):
+        for name in names:
+            self.running[name].end()
+            self.running[name] = self.started.start(name, "headwater", self.words[name], **release)
+        self.await_progress(f"after {', '.join(names)} was replaced")
+
+    def end_client(self, name):
+        (self.folder / f"stop-{name}").touch()
+        self.clients.pop(name).await_status(0)
+
+    def rounds(self, name):
+        return path.stat().st_size if (path := self.folder / f"{name}.rounds").exists() else 0
+
+    def await_progress(self, when):
         """All processes run, and each long chat has answered a message that was sent after that."""
-        eventually(lambda: words.keys() <= live_processes(config), 90, f"all run {when}", 1)
+        names = self.words.keys()
+        eventually(lambda: names <= live_processes(self.config), 90, f"all run {when}", 1)
         wanted = {
             f"{name}-{way}-{number % chatting.LONG_CHATS} {number}"
-            for name, first in [(name, rounds(name) + 1) for name in clients_of]
+            for name, first in [(name, self.rounds(name) + 1) for name in self.clients]
             for number in range(first, first + chatting.LONG_CHATS)
             for way in ("sent", "fed")
         }
 
         def has_answered():
-            for each in (*clients_of.values(), *running.values()):
+            for each in (*self.clients.values(), *self.running.values()):
                 assert each.running, f"{each.name} ended {when}:\n{each.tail()}"
-            return wanted <= set(calls.read_text().splitlines())
+            return wanted <= set(self.calls.read_text().splitlines())
 
         eventually(has_answered, 90, f"all chats continue {when}", 0.3)
 
-    calls.touch()
-    python(
-        old,
-        "-c",
-        "import headwater, ordering\nwith headwater.connect() as hw: ordering.open_accounts(hw)",
-    )
-    with headwater.connect(config) as hw, programs(config, tmp_path) as started:
-        running = {n: started.start(n, "headwater", task, **old) for n, task in words.items()}
-        clients_of = {
-            name: started.start(f"client-{name}", "chatting", [name], **release)
-            for name, release in (("old", old), ("new", new))
-        }
-        await_progress("before the upgrade")
-        for name, task in words.items():
-            if name == "node-2":  # children, transactions and timers in the mixed fleet
-                progress = tmp_path / "progress"
-                sender = started.start("sender", "ordering", [str(orders), str(progress)], **old)
-                eventually(progress.exists, 90, "orders arrive")
-            running[name].end()
-            running[name] = started.start(name, "headwater", task, **new)
-            await_progress(f"after {name} was replaced")
-        (tmp_path / "stop").touch()
-        for each in (sender, *clients_of.values()):
-            each.await_status(0)
-
-        chats = chatting.expected("old", rounds("old")) | chatting.expected("new", rounds("new"))
+    def check_chats(self, hw):
+        chats = chatting.expected("old", self.rounds("old"))
+        chats |= chatting.expected("new", self.rounds("new"))
         assert {name: hw.result(name, timeout=60) for name in chats} == chats
         once = [f"{name} {payload}" for name, payloads in chats.items() for payload in payloads]
-        assert sorted(calls.read_text().splitlines()) == sorted(once)
+        assert sorted(self.calls.read_text().splitlines()) == sorted(once)
+
+
+@pytest.mark.timeout(1200)
+def test_a_fleet_of_the_last_release_is_replaced_under_load(headwater_kafka, tmp_path):
+    """Then it goes back, is replaced again, and gets the new format."""
+    config = earlier_cluster(headwater_kafka, partitions=4, lease="10s", profile="default")
+    orders, progress = 20, tmp_path / "progress"
+    with headwater.connect(config) as hw, programs(config, tmp_path) as started:
+        fleet = ChattingFleet(config, started, tmp_path)
+        old, new, names = fleet.old, fleet.new, list(fleet.words)
+        fleet.start()
+        for name in names:
+            if name == "node-2":  # children, transactions and timers in the mixed fleet
+                sender = started.start("sender", "ordering", [str(orders), str(progress)], **old)
+                eventually(progress.exists, 90, "orders arrive")
+            fleet.replace([name], new)
+        sender.await_status(0)
+        assert add_tag(hw, "before") == 3
+
+        fleet.replace(names[::-1], old)
+        assert fleet.python(old, "-c", READ_TAGS).split() == [b"before"]
+        fleet.python(old, "-m", "headwater", "verify")
+        refused = command(config, "upgrade", "--yes")
+        assert refused.returncode and all(repr(name) in refused.stderr for name in names)
+
+        fleet.replace(names, new)
+        fleet.end_client("old")
+        done = command(config, "upgrade", "--yes")
+        assert done.returncode == 0, done.stderr
+        fleet.await_progress("after `headwater upgrade`")
+        eventually(lambda: data_format(config) == 5, 90, "a running program uses format 5")
+        assert add_tag(hw, "after") == 4
+        with pytest.raises(subprocess.CalledProcessError):
+            fleet.python(old, "-c", READ_TAGS)
+        fleet.end_client("new")
+
+        fleet.check_chats(hw)
         ordering.check_orders(hw, orders, 120)
         await_compacted(config, hw.partitions)
-        for release in (old, new):
-            python(release, "-m", "headwater", "verify")
-        failures = python(new, "-m", "headwater", "failures", "--all", "--json")
+        fleet.python(new, "-m", "headwater", "verify")
+        with open_tier(tmp_path / "backup") as tier:
+            eventually(lambda: Archive(tier).manifest().format == 5, 30, "the backup has format 5")
+        failures = fleet.python(new, "-m", "headwater", "failures", "--all", "--json")
         assert b"STATE_CORRUPTION" not in failures
+
+
+def add_tag(hw, tag):
+    """Add to a large set, and return the fold version of that change."""
+    with hw.agent("tags") as agent:
+        with agent.change() as state:
+            state.data.setdefault("tags", set(range(100)))
+        with agent.change() as state:
+            state.data["tags"].add(tag)
+    return folds(hw, "tags")[-1]
 
 
 def live_processes(config):

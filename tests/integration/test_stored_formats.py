@@ -14,18 +14,22 @@ from headwater.errors import UnsupportedFormat
 from headwater.kafka.topics.acls import OPERATOR
 from headwater.kafka.topics.layout import read_layout, recorded_format
 from headwater.kafka.topics.setup import connect_fleet
+from headwater.log.snapshots.chunks import decode_snapshot
+from headwater.log.snapshots.integrity import split_patches
+from headwater.state.patch import ARRANGE, EDIT, MEMBERS, REWRITE, decode_patch
 from headwater.state.runtime.lifecycle import wait_of
 from headwater.tiers import open_tier
 from headwater.upgrade.cluster import upgrade_cluster
-from headwater.wire import FORMAT, OLDEST_FORMAT
+from headwater.wire import FORMAT, OLDEST_FORMAT, codec
 from tests.support import typed_values
 from tests.support.clusters import fresh_config
+from tests.support.formats import Profile
 from tests.support.living import node_in_process
 from tests.support.processes import eventually
 from tests.support.restoring import restored
 from tests.support.stage import compacting
-from tests.support.stored import assert_whole, command, installed, saved
-from tools.write_fixture import hashes, read_fixture, rendered
+from tests.support.stored import assert_verified, assert_whole, command, installed, saved
+from tools.write_fixture import hashes, read_fixture, rendered, versions
 
 pytestmark = pytest.mark.kafka
 
@@ -90,6 +94,38 @@ def test_the_acts_of_format_4_hold_without_its_routes(headwater_kafka, tmp_path,
         eventually(lambda: hw.labels("late") == {"user": "u2"}, 60, "labels are derived")
         assert [hw.locate(name).status for name in ("stopped", "late")] == ["STOPPED"] * 2
         assert [each.payload for each in hw.inbox("chat")] == ["unread"]
+
+
+@pytest.mark.parametrize("source", ["topics", pytest.param("backup", marks=pytest.mark.long)])
+def test_the_operations_of_format_5_lead_to_the_same_versions(headwater_kafka, tmp_path, source):
+    edits = read_fixture(5)["edits"]
+    if source == "topics":
+        config = installed(headwater_kafka, edits["topics"])
+    else:
+        config = fresh_config(headwater_kafka, partitions=None, profile="default")
+        restored(config, saved(edits, tmp_path))
+    with headwater.connect(config, types=[Profile]) as hw:
+        assert versions(hw, "edited") == edits["versions"]
+        assert hashes(hw)["edited"][1] == edits["hashes"]["edited"][1]
+        assert_verified(hw)
+
+
+def test_the_fixture_of_format_5_has_each_new_operation_in_events_and_increments():
+    def values(topic):
+        return [each[3] for part in topics[topic]["partitions"] for each in part["records"]]
+
+    def new_codes(patches):
+        return {op[0] for patch in patches for op in decode_patch(patch)} & new
+
+    topics, new = read_fixture(5)["edits"]["topics"], {EDIT, MEMBERS, ARRANGE, REWRITE}
+    events = map(codec("StateChange").decode, values("events"))
+    assert new_codes(each["patch"] for each in events if each["fold"] == 4) == new
+    marked = [
+        each for each in values("snapshots") if each.startswith(codec("Snapshot.fold4").header)
+    ]
+    assert (
+        new_codes(p for each in marked for p in split_patches(decode_snapshot(each).payload)) == new
+    )
 
 
 def test_a_new_layout_names_its_format_in_the_schema_of_format_2(hw, config):

@@ -30,5 +30,6 @@ def test_commands_show_the_running_version_whatever_is_installed(monkeypatch):
 def test_the_changelog_and_the_table_of_versions_begin_with_this_release():
     changelog, table = ((ROOT / name).read_text() for name in ("CHANGELOG.md", "docs/upgrading.md"))
     rows = re.findall(r"^\| (\d+\.\d+\.\d+) \|[^|]*\| (\d+) \|", table, re.MULTILINE)
-    assert rows[0] == (__version__, str(FORMAT))
+    assert rows[0][0] == __version__
+    assert re.findall(r"^\| \S+ \|[^|]*\| (\d+) \|", table, re.MULTILINE)[0] == str(FORMAT)
     assert re.findall(r"^## (\d\S+)", changelog, re.MULTILINE) == [version for version, _ in rows]

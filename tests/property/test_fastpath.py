@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 from headwater.errors import UndecodableRecord, UnsupportedFormat
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import Admission, Head, admit, advance, genesis
-from headwater.log.records import Encoder, encode_long, parse
+from headwater.log.records import Encoder, before_fold, encode_long, parse
 from tests.property.strategies import examples
+from tests.support.formats import NEW_PATCH, OLD_PATCH
 
 AGENT = "agent-7"
 KEY = AGENT.encode()
@@ -45,7 +46,7 @@ STEPS = st.fixed_dictionaries(
         "kind": st.sampled_from(KINDS),
         "writer": st.integers(0, 2),
         "sequence": st.integers(0, 300),
-        "patch": st.binary(max_size=200),
+        "patch": st.binary(max_size=200) | st.just(NEW_PATCH),
         "created": st.integers(0, 2**50),
         "pick": st.integers(0, 1000),
         "cut": st.integers(0, 400),
@@ -130,6 +131,18 @@ def test_an_owners_second_change_takes_the_quick_way() -> None:
     assert ways == [False] + [True] * 397
     assert moving.head.version == 398
     assert moving.head.updated_at == 10**12 + 399
+
+
+def test_changes_of_both_folds_take_the_quick_way_and_a_newer_one_does_not() -> None:
+    moving = MovingHead(genesis(AGENT))
+    session = _session(1, 1, True)
+    _quick(moving, session.claim(5))
+    patches = [NEW_PATCH, OLD_PATCH, NEW_PATCH, OLD_PATCH]
+    ways = [_quick(moving, session.record("CHANGE", moving.hash, 2, p, 1))[2] for p in patches]
+    assert ways == [False, True, True, True]
+    value, at = session.record("CHANGE", moving.hash, 6, NEW_PATCH, 1), len(before_fold(AGENT))
+    newer = value[:at] + encode_long(5) + value[at + 1 :]
+    assert _quick(moving, newer) == (UnsupportedFormat, None, False)
 
 
 def test_a_number_longer_than_64_bits_takes_the_long_way() -> None:

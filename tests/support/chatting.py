@@ -1,6 +1,6 @@
 """Chats that make one call for each message, and a program that keeps them busy. Runs on 0.4.0.
 
-``python -m tests.support.chatting NAME`` works until the file ``stop`` is in the folder $CHATS.
+``python -m tests.support.chatting NAME`` works until the file ``stop-NAME`` is in $CHATS.
 """
 
 import json
@@ -63,7 +63,7 @@ def chat(hw, name):
         assert not producer.flush(60)
 
     number = 0
-    while not (FOLDER / "stop").exists():
+    while not (FOLDER / f"stop-{name}").exists():
         hw.start(short := f"{name}-short-{number}", kind=Chat)
         hw.send(short, number, topic="user")
         to_long_chats(number % LONG_CHATS, number)

@@ -7,11 +7,20 @@ from pathlib import Path
 
 import pytest
 
+from headwater.kafka.topics.setup import connect_topics
+from headwater.wire import PREVIOUS_FORMAT
+from tests.support.clusters import fresh_config
 from tests.support.progress import STARTUP
 
 ROOT = Path(__file__).parents[2]
 LAST_RELEASE = "998ee8fa"
 """The only one that may run beside this checkout."""
+
+
+def earlier_cluster(kafka, **settings):
+    """As `fresh_config`, for topics of a format that earlier releases can connect to."""
+    connect_topics(config := fresh_config(kafka, **settings), first_format=PREVIOUS_FORMAT)
+    return config
 
 
 def checkout(commit, tmp_path):

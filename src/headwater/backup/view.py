@@ -23,6 +23,7 @@ from headwater.backup.names import Offsets, SegmentName, chain, is_behind, up_to
 from headwater.errors import CorruptData, KeyNotFound, Unavailable
 from headwater.loader import load_app
 from headwater.log.lifecycle.deletions import copy_key, is_deletion_key
+from headwater.wire import PREVIOUS_FORMAT
 
 _ATTEMPTS = 5
 _APART = "so transactions, messages and children may be restored in part"
@@ -41,6 +42,7 @@ class BackupView(Archive):
 
     ``warnings`` say why it is not one moment. Unless ``partial``, damage raises
     :class:`CorruptData`; otherwise it is listed in ``damaged``, or in a partition's `Live`.
+    ``format`` is the one that a restored cluster gets.
     """
 
     def __init__(self, stored: Archive, *, partial: bool) -> None:
@@ -52,6 +54,8 @@ class BackupView(Archive):
         # All listings and tails first, because a running backup replaces them in every pass.
         for _ in range(_ATTEMPTS):
             if self._open():
+                # Last, since a running backup notes an upgrade before it copies newer records.
+                self.format = max(stored.manifest().format or 0, PREVIOUS_FORMAT)
                 return
         raise Unavailable("the backup was changed while it was read; try again")
 

@@ -104,7 +104,7 @@ SECTIONS = {
         "topics": ("setup.topics", "Plan topics and rights, and accept replicated topics."),
         "encryption": ("setup.encryption", "Make and rotate the keys that encrypt content."),
         "prune": ("run.services", "Delete expired snapshots, checkpoints and events."),
-        "upgrade": ("data.upgrade", "Migrate a stopped installation from format 1."),
+        "upgrade": ("data.upgrade", "Raise the cluster's format to the newest one."),
         "completion": ("", "Print the shell's completion script."),
     },
     "Services": {

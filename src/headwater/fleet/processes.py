@@ -6,7 +6,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from headwater.concurrency.clock import wall_ms
+from headwater.errors import OutdatedService
 from headwater.fleet.records import AgentReport, NodeMode, ProcessRole, Route, RouteStatus
+from headwater.wire import FORMAT
 
 if TYPE_CHECKING:  # `--help` does not load Kafka's client
     from headwater.config import Config
@@ -99,6 +101,22 @@ def read_nodes(
     for node_id in routes.nodes():
         found.setdefault(node_id, ProcessView(node_id)).routes = routes.on(node_id)
     return dict(sorted(found.items()))
+
+
+def outdated_processes(processes: list[ProcessView]) -> list[str]:
+    """The role and name of each live process whose release cannot read the newest format."""
+    outdated = (p for p in processes if p.is_live and p.process and p.process.format < FORMAT)
+    return sorted({f"{p.role.value.lower()} {p.node_id!r}" for p in outdated})
+
+
+def check_no_outdated(config: Config) -> None:
+    """Raise :class:`OutdatedService` while a live process cannot read the newest format."""
+    if outdated := outdated_processes(read_processes(config)):
+        raise OutdatedService(
+            f"these processes run a release that cannot read format {FORMAT}: "
+            f"{', '.join(outdated)}; upgrade or stop them, and try again. A killed one counts "
+            "until its lease has expired. Nothing was changed"
+        )
 
 
 def live_by_role(processes: list[ProcessView]) -> dict[ProcessRole, list[str]]:

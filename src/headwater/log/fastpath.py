@@ -1,10 +1,10 @@
 """Fast admission of the most frequent record: the next change by the same owner.
 
 All CHANGE records of a session begin with the same bytes: the Avro header and the fields that are
-constant for the session, up to ``prev``. A value that begins like the last admitted CHANGE,
-followed by the head's hash, would be admitted by :func:`~headwater.log.fold.admit`. So only its
-patch needs to be extracted. All other records are decoded; a test verifies that both ways give the
-same head.
+constant for the session, up to ``prev``. Only the fold version varies. A value that begins like the
+last admitted CHANGE, followed by the head's hash, would be admitted by
+:func:`~headwater.log.fold.admit`. So only its patch needs to be extracted. All other records are
+decoded; a test verifies that both ways give the same head.
 """
 
 from __future__ import annotations
@@ -13,13 +13,14 @@ from functools import lru_cache
 
 from headwater.log.chain import HASH_BYTES, record_digest
 from headwater.log.fold import Admission, Head, admit, advance
-from headwater.log.records import StateChange, encode_long
-from headwater.wire import codec
+from headwater.log.records import FOLD_VERSIONS, StateChange, before_fold, encode_long
 
 _HAS_PREV = 0x02
 """The byte before ``prev``: the branch of Avro's union that is not null."""
 _MAP = 0x80
 """The first byte of a patch in parts, see :func:`~headwater.log.fold.is_in_parts`."""
+_ENCODED_FOLDS = frozenset(map(encode_long, FOLD_VERSIONS))
+"""Each has one byte."""
 _MAX_VARINT_BYTES = 9
 """A longer varint might not fit into 64 bits, so its record is left to the full decoder."""
 _TOP_BITS = {n: int.from_bytes(b"\x80" * n, "little") for n in range(1, _MAX_VARINT_BYTES + 1)}
@@ -98,7 +99,7 @@ class MovingHead:
         # numbers are varints.
         prefix = self._prefix
         prev_at = self._prefix_bytes
-        if prefix is None or not value.startswith(prefix):
+        if prefix is None or not (value.startswith(prefix) or self._differs_in_fold(value, prefix)):
             return None
         if not value.startswith(self.hash, prev_at):
             return None
@@ -134,6 +135,16 @@ class MovingHead:
         self._moved += 1
         return value[patch_at : patch_at + size]
 
+    def _differs_in_fold(self, value: bytes, prefix: bytes) -> bool:
+        """Whether ``value`` begins with ``prefix``, but for another fold version that is known."""
+        start = before_fold(self._head.agent_id)
+        at = len(start)
+        return (
+            value.startswith(prefix[at + 1 :], at + 1)
+            and value[at : at + 1] in _ENCODED_FOLDS
+            and value.startswith(start)
+        )
+
     def take(self, change: StateChange, value: bytes) -> Admission:
         """Admit any record, or say why not. ``change`` is the decoded ``value``."""
         admission = admit(self.head, change)
@@ -160,7 +171,7 @@ def _prefix_of(value: bytes, change: StateChange) -> bytes | None:
     # `extend` assumes the current schema's layout. Only canonical bytes can end with this tail and
     # have the mark of the union's branch before it.
     is_canonical = (
-        value.startswith(codec("StateChange").header)
+        value.startswith(before_fold(change.agent_id) + encode_long(change.fold))
         and value.endswith(tail)
         and prefix[-1] == _HAS_PREV
     )

@@ -17,7 +17,7 @@ from headwater.errors import UndecodableRecord, Unprovable
 from headwater.log.fold import PATCHING, Admission, Head, admit, is_in_parts
 from headwater.log.lifecycle.entry import acts_in
 from headwater.log.messages.inboxes import RUN_REQUEST
-from headwater.log.records import NO_PATCH, StateChange, parse
+from headwater.log.records import FOLD_VERSION, NO_PATCH, StateChange, fold_for, parse
 from headwater.state.patch import SET, decode_patch, encode_patch
 from headwater.state.values.codec import shallow
 from headwater.wire.compression import LIMIT_BYTES
@@ -47,6 +47,8 @@ class LargePatch(msgspec.Struct, frozen=True, kw_only=True):
     `_SUMMARY_BYTES`, and an inbox's request for a run. It also has the last *act* for each runtime
     entry: the part of a change that affects the agent's life entry.
     """
+    fold: int | msgspec.UnsetType = msgspec.UNSET
+    """The fold version that the whole patch needs, if that is above 3. The record names it too."""
 
 
 ReadEvents = Callable[[str, Sequence[int]], Mapping[int, bytes]]
@@ -63,11 +65,13 @@ def cut(patch: bytes, size_bytes: int = PART_BYTES) -> list[bytes]:
 
 def encode_large(patch: bytes, offsets: Sequence[int]) -> bytes:
     """Encode the reference to the parts of ``patch``, which are at ``offsets``."""
+    fold = fold_for(patch)
     large = LargePatch(
         parts=tuple(offsets),
         size=len(patch),
         digest=sha256(patch).digest(),
         summary=_summary(patch),
+        fold=msgspec.UNSET if fold == FOLD_VERSION else fold,
     )
     return _encode(large)
 

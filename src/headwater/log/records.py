@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from enum import StrEnum
 from functools import lru_cache
 
@@ -14,10 +15,18 @@ from headwater.state.ids import MAX_AGENT_ID_BYTES as MAX_AGENT_ID_BYTES
 from headwater.state.ids import IdLike as IdLike
 from headwater.state.ids import as_id as as_id
 from headwater.state.ids import check_agent_id as check_agent_id
-from headwater.wire import codec
+from headwater.state.patch import patch_format
+from headwater.state.values.codec import shallow
+from headwater.wire import PREVIOUS_FORMAT, codec
 
 FOLD_VERSION = 3
-"""Version of the rules by which records become state. Every record names its own."""
+"""Version of the rules by which records become state. Every record names the oldest that suffices.
+"""
+NEWEST_FOLD = 4
+"""The version for patches of format 5. Release 0.12.0 raises at it, but would skip their new
+operations in silence.
+"""
+FOLD_VERSIONS = (FOLD_VERSION, NEWEST_FOLD)
 
 SKIPPED = "SKIPPED"
 """The type that readers give to a record which an operator decided to skip. Never written."""
@@ -78,15 +87,35 @@ def parse(
     if skips and record_digest(value) in skips:
         return _skipped(key, value)
     fields = codec("StateChange").decode(value)
-    if fields["fold"] != FOLD_VERSION:
-        is_newer = fields["fold"] > FOLD_VERSION
-        advice = "upgrade headwater" if is_newer else "an unreleased version wrote it"
-        raise UnsupportedFormat(
-            f"record for fold version {fields['fold']}; this release reads {FOLD_VERSION}: {advice}"
-        )
+    if fields["fold"] not in FOLD_VERSIONS:
+        raise unknown_fold(fields["fold"])
     change = StateChange(**fields, digest=record_digest(value))
     _check(key, change)
     return change
+
+
+def unknown_fold(version: int) -> UnsupportedFormat:
+    """The error for a record that names none of the `FOLD_VERSIONS`."""
+    advice = "upgrade headwater" if version > NEWEST_FOLD else "an unreleased version wrote it"
+    return UnsupportedFormat(
+        f"record for fold version {version}; this release reads {FOLD_VERSION} and {NEWEST_FOLD}: "
+        f"{advice}"
+    )
+
+
+class _Reference(msgspec.Struct):
+    """The field of a reference to parts that its record repeats."""
+
+    fold: int = FOLD_VERSION
+
+
+def fold_for(patch: bytes) -> int:
+    """The oldest fold version that applies a patch, or the one to which ``patch`` refers."""
+    if patch and patch[0] & 0xF0 == 0x80:  # a map, see `fold.is_in_parts`
+        with suppress(msgspec.DecodeError):  # an invalid reference changes no state
+            return msgspec.msgpack.decode(shallow(patch), type=_Reference).fold
+        return FOLD_VERSION
+    return NEWEST_FOLD if patch_format(patch) > PREVIOUS_FORMAT else FOLD_VERSION
 
 
 def _skipped(key: bytes, value: bytes) -> StateChange:
@@ -187,12 +216,18 @@ _CONTINUED = [bytes((i | 0x80,)) for i in range(0x80)]
 # The two branches of an Avro union with null, which is how an optional field is stored.
 _NULL, _SOME = b"\x00", b"\x02"
 _ENCODED_TYPES = {kind.value: encode_long(number) for number, kind in enumerate(RecordType)}
+_PATCHED_TYPES = frozenset({RecordType.CHANGE.value, RecordType.RESTORE.value})
 _NONCE_BYTES = 16
 
 
 def _text(value: str) -> bytes:
     encoded = value.encode()
     return _cached_long(len(encoded)) + encoded
+
+
+def before_fold(agent_id: str) -> bytes:
+    """The bytes with which an agent's records begin. The fold version follows them."""
+    return codec("StateChange").header + _text(agent_id)
 
 
 def _checked_nonce(value: bytes) -> bytes:
@@ -222,7 +257,7 @@ class Encoder:
         incarnation: bytes,
         lease_ms: int,
     ) -> None:
-        self._agent = codec("StateChange").header + _text(agent_id) + _cached_long(FOLD_VERSION)
+        self._agent = before_fold(agent_id)
         self._session = b"".join(
             (
                 _cached_long(epoch),
@@ -234,19 +269,18 @@ class Encoder:
                 _cached_long(lease_ms),
             )
         )
-        self._prefixes: dict[str, bytes] = {}
-        """By record type, all bytes before the value of ``prev``."""
+        self._prefixes: dict[tuple[str, int], bytes] = {}
+        """By record type and fold version, all bytes before the value of ``prev``."""
 
     def claim(self, created_at: int) -> bytes:
         """Encode a claim with the session's epoch and nonce."""
         empty = _NULL * 3  # prev, sequence and patch
-        return (
-            self._agent + _ENCODED_TYPES["CLAIM"] + self._session + empty + _cached_long(created_at)
-        )
+        return self._start("CLAIM", FOLD_VERSION) + empty + _cached_long(created_at)
 
     def record(self, kind: str, prev: bytes, sequence: int, patch: bytes, created_at: int) -> bytes:
         """Encode a record that extends the chain hash ``prev``."""
-        prefix = self._prefixes.get(kind) or self._cache_prefix(kind)
+        fold = fold_for(patch) if kind in _PATCHED_TYPES else FOLD_VERSION
+        prefix = self._prefixes.get((kind, fold)) or self._cache_prefix(kind, fold)
         return b"".join(
             (
                 prefix,
@@ -258,6 +292,9 @@ class Encoder:
             )
         )
 
-    def _cache_prefix(self, kind: str) -> bytes:
-        prefix = self._prefixes[kind] = self._agent + _ENCODED_TYPES[kind] + self._session + _SOME
+    def _cache_prefix(self, kind: str, fold: int) -> bytes:
+        prefix = self._prefixes[kind, fold] = self._start(kind, fold) + _SOME
         return prefix
+
+    def _start(self, kind: str, fold: int) -> bytes:
+        return self._agent + _cached_long(fold) + _ENCODED_TYPES[kind] + self._session

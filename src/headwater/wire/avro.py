@@ -2,8 +2,9 @@
 
 A value is ``C3 01``, the CRC-64-AVRO fingerprint of its writer's schema (8 bytes, little-endian),
 and the Avro body. The fingerprint finds the writer's schema among those shipped in ``schemas/``:
-the current ones and, under ``schemas/history/``, the older ones, whose records are resolved to
-the current schema. Source: Apache Avro specification, "Single-object encoding".
+the current ones, their variants such as ``Snapshot.fold4.avsc``, and under ``schemas/history/`` the
+older ones. Records of both are resolved to the current schema. Source: Apache Avro specification,
+"Single-object encoding".
 """
 
 from __future__ import annotations
@@ -87,8 +88,8 @@ def check_not_newer(what: str, found: int) -> None:
 class RecordCodec:
     """Encodes and decodes one record type.
 
-    ``older`` are schemas that earlier releases wrote with; their records are resolved to
-    ``schema`` by Avro's rules.
+    ``older`` are the type's variants, and schemas that earlier releases wrote with. Their records
+    are resolved to ``schema`` by Avro's rules.
     """
 
     __slots__ = ("_older", "fingerprint", "header", "name", "schema")
@@ -174,7 +175,7 @@ def codec(name: str) -> RecordCodec:
     """The codec of the record type ``name``, as shipped: ``codec("StateChange")``."""
     root = schemas_root()
     history = root / "history"
-    older = []
+    older = [_parse(p) for p in root.iterdir() if fnmatchcase(p.name, f"{name}.*.avsc")]
     if history.is_dir():
-        older = [_parse(p) for p in history.iterdir() if fnmatchcase(p.name, f"{name}.*avsc")]
+        older += [_parse(p) for p in history.iterdir() if fnmatchcase(p.name, f"{name}.*avsc")]
     return RecordCodec(_parse(root / f"{name}.avsc"), older)

@@ -9,8 +9,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from headwater.errors import ConfigError, UndecodableRecord, UnsupportedFormat
-from headwater.log.records import FOLD_VERSION, Encoder, check_agent_id, parse
+from headwater.log.large_patches import encode_large
+from headwater.log.records import (
+    FOLD_VERSION,
+    NEWEST_FOLD,
+    Encoder,
+    check_agent_id,
+    fold_for,
+    parse,
+)
 from headwater.wire import codec
+from tests.support.formats import NEW_PATCH, OLD_PATCH
 
 SESSION = {
     "agent_id": "a-1",
@@ -61,6 +70,7 @@ def test_the_quick_encoder_writes_what_fastavro_writes(
     session = {**SESSION, "nonce": nonce, "request_id": request_id}
     quick = Encoder(**session).record(kind, prev, sequence, patch, created_at)  # type: ignore[arg-type]
     whole = record(
+        fold=fold_for(patch) if kind in ("CHANGE", "RESTORE") else FOLD_VERSION,
         nonce=nonce,
         request_id=request_id,
         kind=kind,
@@ -70,8 +80,29 @@ def test_the_quick_encoder_writes_what_fastavro_writes(
         created_at=created_at,
     )
     assert quick == codec("StateChange").encode(whole)
-    claim = whole | {"kind": "CLAIM", "prev": None, "sequence": 0, "patch": b""}
+    claim = whole | {
+        "fold": FOLD_VERSION,
+        "kind": "CLAIM",
+        "prev": None,
+        "sequence": 0,
+        "patch": b"",
+    }
     assert Encoder(**session).claim(created_at) == codec("StateChange").encode(claim)
+
+
+@pytest.mark.parametrize("kind", ["CHANGE", "RESTORE"])
+@pytest.mark.parametrize("is_large", [False, True])
+def test_only_a_record_with_a_new_operation_names_fold_4(kind: str, is_large: bool) -> None:
+    encoder = Encoder(**SESSION)  # type: ignore[arg-type]
+    patches = [OLD_PATCH, NEW_PATCH, OLD_PATCH]
+    if is_large:
+        patches = [encode_large(patch, [0]) for patch in patches]
+    changes = [parse(b"a-1", encoder.record(kind, bytes(32), 1, patch, 0)) for patch in patches]
+    assert [(each.fold, each.patch) for each in changes] == [*zip((3, 4, 3), patches, strict=True)]
+
+
+def test_a_reference_to_a_patch_of_format_4_has_no_new_field() -> None:
+    assert b"fold" not in encode_large(OLD_PATCH, [0])
 
 
 def test_a_claim_is_parsed_as_written() -> None:
@@ -94,7 +125,7 @@ def test_a_newer_schema_is_told_from_rubbish() -> None:
 def test_a_newer_fold_is_not_folded() -> None:
     """A record for a newer fold version stops the reader, whatever its schema."""
     with pytest.raises(UnsupportedFormat, match="fold version"):
-        parse(b"a-1", codec("StateChange").encode(record(fold=FOLD_VERSION + 1)))
+        parse(b"a-1", codec("StateChange").encode(record(fold=NEWEST_FOLD + 1)))
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from headwater.errors import UndecodableRecord, UnsupportedFormat
 from headwater.wire import RecordCodec, codec, fingerprint, schemas_root
 
 OLD = Path(__file__).parent / "old_schemas"
-NAMES = sorted(p.stem for p in schemas_root().glob("*.avsc"))
+NAMES = sorted(p.stem for p in schemas_root().glob("*.avsc") if "." not in p.stem)
 README = (schemas_root() / "README.md").read_text()
 
 
@@ -66,6 +66,14 @@ def test_round_trip(name: str) -> None:
         assert codec(name).decode(value) == record
         with pytest.raises(UndecodableRecord):
             codec(name).decode(value + b"\0")
+
+
+def test_the_variant_of_a_snapshot_adds_only_a_last_field() -> None:
+    usual, variant = (
+        json.loads((schemas_root() / f"{name}.avsc").read_text())["fields"]
+        for name in ("Snapshot", "Snapshot.fold4")
+    )
+    assert (variant[:-1], variant[-1]["name"]) == (usual, "fold")
 
 
 def test_fingerprints_are_avros() -> None:

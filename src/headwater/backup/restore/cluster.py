@@ -49,13 +49,15 @@ from headwater.concurrency.locks import SafeEvent
 from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import Conflict, CorruptData, NotEmpty
+from headwater.fleet.processes import check_no_outdated
 from headwater.fleet.routes.derivation import agent_of
 from headwater.kafka import clients
 from headwater.kafka.consume.offset_survey import OffsetSurvey
 from headwater.kafka.consume.reader import ReaderPool
 from headwater.kafka.offsets import delete_before
 from headwater.kafka.produce.writer import open_writer
-from headwater.kafka.topics.layout import check_format
+from headwater.kafka.topics.data_format import data_format
+from headwater.kafka.topics.layout import check_format, mark_upgraded
 from headwater.kafka.topics.restore_mark import write_mark
 from headwater.kafka.topics.setup import ALL, connect_topics, takes_old_timestamps
 from headwater.log.chain import partition_of
@@ -64,6 +66,7 @@ from headwater.log.lifecycle.entry import LIFE_KEY
 from headwater.log.snapshots.chunks import is_chunk_key
 from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
+from headwater.wire import FORMAT
 
 Advance = Callable[[str], None]
 _AHEAD = 2
@@ -203,10 +206,20 @@ def check_target(config: Config, plan: RestorePlan) -> None:
     if any(config.topic(spec.name) not in topics for spec in ALL):
         check_format(config, {name: len(each.partitions) for name, each in topics.items()})
         return
-    partitions = connect_topics(config.with_(partitions=len(plan.partitions), create_topics=False))
-    with closing(Target(config, partitions)) as target:
-        target.check_empty()
-    check_no_services(config)
+    with closing(_open_target(config.with_(create_topics=False), plan)) as target:
+        _check_target(target, plan)
+
+
+def _open_target(config: Config, plan: RestorePlan) -> Target:
+    config = config.with_(partitions=len(plan.partitions))
+    return Target(config, connect_topics(config, first_format=plan.view.format))
+
+
+def _check_target(target: Target, plan: RestorePlan) -> None:
+    target.check_empty()
+    check_no_services(target.config)
+    if data_format(target.config) < plan.view.format:
+        check_no_outdated(target.config)
 
 
 def restore(
@@ -220,6 +233,7 @@ def restore(
 ) -> RestoredCluster:
     """Create the topics of ``config``, and write the records of ``plan`` from ``archive``.
 
+    The cluster gets the backup's format, unless it exists in a newer one: a format never falls.
     If it ``doubts_effects``, it first sets the mark of :mod:`headwater.kafka.topics.restore_mark`.
     With ``partial``, leaves out agents with missing snapshots, and lists them in the result. Raises
     :class:`NotEmpty` if the cluster has agents or events, :class:`TopicMismatch` if it has another
@@ -227,11 +241,11 @@ def restore(
     :class:`~.relocate.Lost`.
     """
     started = time.perf_counter()
-    partitions = connect_topics(config.with_(partitions=len(plan.partitions), create_topics=True))
-    target = Target(config, partitions)
+    target = _open_target(config.with_(create_topics=True), plan)
     try:
-        target.check_empty()
-        check_no_services(config)
+        _check_target(target, plan)
+        if plan.view.format == FORMAT:
+            mark_upgraded(config)
         if doubts_effects:
             write_mark(config, wall_ms())
         writing = _Writing(plan.view, target, plan, partial, advance)

@@ -82,12 +82,13 @@ class Relocation:
 
     def snapshot_slowly(self, value: bytes) -> bytes:
         """Like :meth:`snapshot`, by decoding it."""
-        record = codec("Snapshot").decode(value)
+        schema = encoding.snapshot_codec(value)
+        record = schema.decode(value)
         if self._behind_snapshot is not None:
             record["events_offset"] = self._behind_snapshot
         record["chunks"] = [self._moved(each) for each in record["chunks"]]
         self._move(record["previous"])
-        return codec("Snapshot").encode(record)
+        return schema.encode(record)
 
     def entry_slowly(self, value: bytes) -> bytes:
         """Like :meth:`entry`, by decoding it."""

@@ -113,12 +113,12 @@ def _problem(check: str, message: str, advice: str, **details: Any) -> CheckResu
 def doctor(fix: bool, role: Role, all_conversations: bool, as_json: bool) -> Exit:
     """Check the installation and say how to fix problems.
 
-    Checks versions, Kafka and whether it is supported, access rights, topics and their settings,
-    whether they are a copy or were recreated or truncated, hanging transactions, replication, the
-    durability of Kafka's own topics, the compactor and its lag, which services and feeds run,
-    blocked partitions, refused records, dead letters, the backup, failures that were not repaired,
-    alerts, conversations of deleted agents, clocks, and Kafka's round trip. Exits with 1 if there
-    is a problem; warnings do not count.
+    Checks versions, whether `headwater upgrade` is due, Kafka and whether it is supported, access
+    rights, topics and their settings, whether they are a copy or were recreated or truncated,
+    hanging transactions, replication, the durability of Kafka's own topics, the compactor and its
+    lag, which services and feeds run, blocked partitions, refused records, dead letters, the
+    backup, failures that were not repaired, alerts, conversations of deleted agents, clocks, and
+    Kafka's round trip. Exits with 1 if there is a problem; warnings do not count.
     """
     silence_client_logs()
     config = load_config()
@@ -299,6 +299,7 @@ def _fleet(config: Config, cluster: ClusterMetadata) -> Iterator[CheckResult]:
     yield from _buckets(config, partitions)
     yield from _restorable(config, cluster)
     yield _processes(config, processes)
+    yield _format(config, processes)
     yield from _feeds(config)
     if has_fleet:
         yield _failures(
@@ -691,6 +692,28 @@ def _processes(config: Config, processes: list[ProcessView]) -> CheckResult:
     advice += [f"before you start {name}: {what}" for name, what in lacks.items()]
     message += f"; not running: {', '.join(missing)}"
     return _warning("processes", message, "; ".join(advice), **details)
+
+
+def _format(config: Config, processes: list[ProcessView]) -> CheckResult:
+    """Whether the cluster and its live processes have the newest format."""
+    from headwater.fleet.processes import outdated_processes
+    from headwater.kafka.topics.layout import read_layout, writable_format
+    from headwater.wire import FORMAT
+
+    found, outdated = writable_format(read_layout(config)), outdated_processes(processes)
+    details: dict[str, Any] = {"format": found, "outdated": outdated}
+    older = f"{found}; an older release runs as {', '.join(outdated)}"
+    if found == FORMAT and outdated:
+        advice = "upgrade or stop these processes: they fail at the records of this format"
+        return _problem("format", older, advice, **details)
+    if found == FORMAT:
+        return _ok("format", f"{found}, the newest", **details)
+    if outdated:
+        advice = "upgrade these processes, and then run `headwater upgrade`"
+        return _warning("format", older, advice, **details)
+    message = f"{found}, in which a change writes a set or an object whole"
+    advice = "run `headwater upgrade`, once you no longer need a way back to 0.12.0"
+    return _warning("format", message, advice, **details)
 
 
 def _feeds(config: Config) -> Iterator[CheckResult]:

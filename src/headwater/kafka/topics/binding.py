@@ -45,15 +45,16 @@ from headwater.kafka.topics.layout import (
     encode_layout,
     format_headers,
     read_layout,
-    recorded_format,
     recorded_partitions,
+    upgrade_in,
+    writable_format,
 )
 from headwater.kafka.topics.positions import PositionCheck, lacks_markers, last_position
 from headwater.kafka.topics.restore_mark import mark_in
 from headwater.log.fold import Admission, admit, genesis
 from headwater.log.records import parse
 from headwater.log.snapshots.full_and_incremental import decode_entry
-from headwater.wire import FORMAT
+from headwater.wire import PREVIOUS_FORMAT
 
 log = logging.getLogger("headwater.kafka")
 
@@ -101,14 +102,15 @@ def open_layout(
     existing: dict[str, int],
     here: TopicBinding,
     records: list[Message],
+    first_format: int,
 ) -> int:
-    """The number of partitions over which agents are spread. Writes the layout of new topics, and
-    binds those of earlier releases. ``existing`` has the number of partitions of each topic, and
-    ``records`` are those of the layout.
+    """The number of partitions over which agents are spread. Writes the layout of new topics, with
+    ``first_format``, and binds those of earlier releases. ``existing`` has the number of partitions
+    of each topic, and ``records`` are those of the layout.
 
     Raises :class:`TopicsReplaced`, and what :func:`recorded_partitions` does.
     """
-    records = records or _first_layout(admin, config, existing, here)
+    records = records or _first_layout(admin, config, existing, here, first_format)
     partitions = recorded_partitions(config, existing, records)
     _compare(config, records, here)
     ids = {config.topic(name): each for name, each in here.ids.items()}
@@ -118,7 +120,7 @@ def open_layout(
     guard_of(config).was_rebuilt = bool(identities_in(records))
     guard_of(config).lossy_rebuilds = len(_forks_in(records))
     guard_of(config).restored_at = mark_in(records)
-    note_format(config, recorded_format(records))
+    note_format(config, writable_format(records))
     return partitions
 
 
@@ -150,7 +152,8 @@ def accept(config: Config, existing: dict[str, int], here: TopicBinding) -> bool
     if first_data_key(records) and prefixes - {config.prefix}:
         raise TopicsReplaced(f"encrypted records cannot be read under another prefix. {RECOVER}")
     _inspect(config, partitions, is_thorough=True)
-    append_layout(config, value or b"", binding_headers(here, is_first=not records))
+    # The format was lost with the layout, and only `headwater upgrade` may raise it.
+    append_layout(config, value or b"", binding_headers(here, None if records else PREVIOUS_FORMAT))
     return True
 
 
@@ -182,15 +185,13 @@ def check_positions(config: Config, partitions: int) -> None:
 
 
 def _first_layout(
-    admin: AdminClient, config: Config, existing: dict[str, int], here: TopicBinding
+    admin: AdminClient, config: Config, existing: dict[str, int], here: TopicBinding, number: int
 ) -> list[Message]:
     # Another process may have written the layout and then an event meanwhile.
     has_records = _has_records(admin, config, existing)
     if not has_records:
         partitions = config.partitions or existing[config.topic("events")]
-        append_layout(
-            config, encode_layout(partitions, wall_ms()), binding_headers(here, is_first=True)
-        )
+        append_layout(config, encode_layout(partitions, wall_ms()), binding_headers(here, number))
     if records := read_layout(config):
         return records
     if has_records:
@@ -211,9 +212,11 @@ def _without_layout(config: Config) -> TopicsReplaced:
     )
 
 
-def binding_headers(here: TopicBinding, *, is_first: bool = False) -> Headers:
-    """The headers of a layout record that binds the data to these topics."""
-    first = format_headers(FORMAT) if is_first else None
+def binding_headers(here: TopicBinding, first_format: int | None = None) -> Headers:
+    """The headers of a layout record that binds the data to these topics. The first record of a
+    layout also names the format.
+    """
+    first = None if first_format is None else format_headers(first_format)
     return [*(first or ()), (BINDING_HEADER, msgspec.json.encode(here))]
 
 
@@ -227,7 +230,8 @@ def _is_bound(records: list[Message], here: TopicBinding) -> bool:
     """By the last record, since one after a binding may be from a mirror; and with ids, if the
     brokers give them now.
     """
-    bound = _binding_in(next(each for each in reversed(records) if not first_data_key([each])))
+    unmarked = (each for each in records if not (first_data_key([each]) or upgrade_in(each)))
+    bound = _binding_in([*unmarked][-1])
     if bound is None or mismatch(bound, here):
         return False
     return bool(bound.ids.get("layout")) or not here.ids["layout"]
@@ -280,7 +284,7 @@ def _bind_inspected(config: Config, partitions: int, layout: Message, here: Topi
     timeout = min(config.read_timeout, INSPECTION_TIMEOUT)
     try:
         _inspect(config.with_(read_timeout=timeout), partitions, is_thorough=False)
-        append_layout(config, layout.value() or b"", binding_headers(here, is_first=False), timeout)
+        append_layout(config, layout.value() or b"", binding_headers(here), timeout)
     except TopicsReplaced:
         raise
     except HeadwaterError as error:

@@ -14,7 +14,7 @@ from headwater.concurrency.clock import suspended_clock
 from headwater.concurrency.renewal import Renewal
 from headwater.config import Config
 from headwater.kafka.topics.guard import TopicGuard, guard_of
-from headwater.kafka.topics.layout import INSPECTION_TIMEOUT, read_layout, recorded_format
+from headwater.kafka.topics.layout import INSPECTION_TIMEOUT, read_layout, writable_format
 from headwater.wire import FORMAT, PREVIOUS_FORMAT
 
 IN_MEMORY = "memory"
@@ -34,8 +34,7 @@ class _KnownFormat:
 
     def read_again(self) -> None:
         timeout = min(self.config.read_timeout, INSPECTION_TIMEOUT)
-        if records := read_layout(self.config.with_(read_timeout=timeout)):
-            self.number = max(self.number, recorded_format(records) or 0)
+        self.number = writable_format(read_layout(self.config.with_(read_timeout=timeout)))
         self.read_s = suspended_clock()
 
 
@@ -56,9 +55,8 @@ def data_format(config: Config) -> int:
     return min(known.number, FORMAT)
 
 
-def note_format(config: Config, recorded: int | None) -> None:
-    """After a connect, note the format that the layout names."""
-    number = max(recorded or 0, PREVIOUS_FORMAT)
+def note_format(config: Config, number: int) -> None:
+    """After a connect, note the layout's :func:`writable_format`."""
     _known[_key(config)] = _KnownFormat(number, config, guard_of(config))
 
 

@@ -7,8 +7,8 @@ to write it follows it.
 The format is in a header, which earlier releases ignore. Their own record has none: the data then
 shows its format, and a second record notes that it is format 2.
 
-A later record marks the installation as encrypted, and names its first data key. Others are those
-of :mod:`headwater.kafka.topics.binding`.
+A later record marks the installation as encrypted, and names its first data key. Another marks an
+upgrade to a newer format. The rest are those of :mod:`headwater.kafka.topics.binding`.
 """
 
 from __future__ import annotations
@@ -24,16 +24,26 @@ from headwater.config import Config
 from headwater.errors import HeadwaterError, KeyUnavailable, TopicMismatch, UnsupportedFormat
 from headwater.kafka import clients
 from headwater.kafka.consume.reader import Reader, ReaderPool
-from headwater.kafka.headers import KEY_HEADER, first_data_key
+from headwater.kafka.headers import KEY_HEADER, first_data_key, headers_of
 from headwater.kafka.health.round_trips import round_trips_of
 from headwater.kafka.produce.writer import Headers, open_writer
-from headwater.wire import MARKER, OLDEST_FORMAT, check_not_newer, codec, is_outdated
+from headwater.wire import (
+    FORMAT,
+    MARKER,
+    OLDEST_FORMAT,
+    PREVIOUS_FORMAT,
+    check_not_newer,
+    codec,
+    is_outdated,
+)
 
 log = logging.getLogger("headwater.kafka")
 
 _FORMAT_HEADER = "headwater.format"
 # Format 3 parses the format of every record as a number, and so refuses to connect with this text.
 _ENCRYPTED_FORMAT = b"4: these topics are encrypted; upgrade headwater"
+# Format 4 takes only the first record's number, and refuses this text in the same way.
+_UPGRADED_FORMAT = b"%d: these topics are in a newer format; upgrade headwater"
 _MEASUREMENTS = 4
 INSPECTION_TIMEOUT = timedelta(seconds=3)
 
@@ -91,9 +101,39 @@ def _learn_format(config: Config, existing: dict[str, int], layout: Message) -> 
 
 def recorded_format(records: list[Message]) -> int | None:
     """The format that the records of the layout topic name, if they do."""
-    named = (dict(each.headers() or ()).get(_FORMAT_HEADER) for each in records)
+    if upgrades := list(filter(None, map(upgrade_in, records))):
+        return max(upgrades)
+    named = map(_format_in, records)
     first, *later = (int(each or 0) for each in named if each != _ENCRYPTED_FORMAT)
     return first or (OLDEST_FORMAT if OLDEST_FORMAT in later else None)
+
+
+def writable_format(records: list[Message]) -> int:
+    """The format in which this release writes to a cluster with these records in its layout."""
+    recorded = recorded_format(records) if records else None
+    return max(recorded or 0, PREVIOUS_FORMAT)
+
+
+def upgrade_in(record: Message) -> int | None:
+    """The new format, if the record marks an upgrade."""
+    named = _format_in(record)
+    number, colon, _ = named.partition(b":")
+    return int(number) if colon and named != _ENCRYPTED_FORMAT else None
+
+
+def _format_in(record: Message) -> bytes:
+    named = headers_of(record).get(_FORMAT_HEADER)
+    return named if isinstance(named, bytes) else b""
+
+
+def mark_upgraded(config: Config) -> None:
+    """Raise the cluster's format to this release's, unless it is there. Earlier releases cannot
+    connect afterwards.
+    """
+    records = read_layout(config)
+    if writable_format(records) < FORMAT:
+        headers = [(_FORMAT_HEADER, _UPGRADED_FORMAT % FORMAT)]
+        append_layout(config, records[0].value() or b"", headers)
 
 
 def mark_encrypted(config: Config, key_id: bytes) -> None:

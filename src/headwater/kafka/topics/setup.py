@@ -79,6 +79,7 @@ from headwater.kafka.topics.specs import (
     SOURCES,
     TopicSpec,
 )
+from headwater.wire import FORMAT
 
 __all__ = [
     "ALL",
@@ -178,14 +179,15 @@ class TopicProblem:
         return f"topic {self.topic} {self.summary}"
 
 
-def connect_topics(config: Config) -> int:
-    """Make the topics that are missing (if ``config.create_topics``) and check them all.
+def connect_topics(config: Config, *, first_format: int = FORMAT) -> int:
+    """Make the topics that are missing (if ``config.create_topics``) and check them all. A new
+    cluster gets ``first_format``.
 
     Returns the number of partitions over which agents are spread. Raises
     :class:`TopicMismatch` for a topic that is missing or not as it must be, and
     :class:`TopicsReplaced` for one that the data was not written in.
     """
-    return _connect(config, ALL)
+    return _connect(config, ALL, first_format)
 
 
 def connect_fleet(config: Config) -> int:
@@ -193,11 +195,11 @@ def connect_fleet(config: Config) -> int:
     return _connect(config, ALL + FLEET)
 
 
-def _connect(config: Config, specs: tuple[TopicSpec, ...]) -> int:
+def _connect(config: Config, specs: tuple[TopicSpec, ...], first_format: int = FORMAT) -> int:
     admin, specs = clients.admin(config), specs + key_topics(config)
     with layout_reader(config) as read:
         cluster = create_missing(admin, config, specs)
-        partitions = _open_layout(admin, config, cluster, read)
+        partitions = _open_layout(admin, config, cluster, read, first_format)
     with unchecked(config, specs) as due:
         if due:
             check_topics(admin, config, cluster, partitions, due)
@@ -209,10 +211,14 @@ def _connect(config: Config, specs: tuple[TopicSpec, ...]) -> int:
 
 
 def _open_layout(
-    admin: AdminClient, config: Config, cluster: ClusterMetadata, read: Callable[[], list[Message]]
+    admin: AdminClient,
+    config: Config,
+    cluster: ClusterMetadata,
+    read: Callable[[], list[Message]],
+    first_format: int = FORMAT,
 ) -> int:
     here = _binding_here(admin, config, cluster, must_exist=True)
-    return binding.open_layout(admin, config, _count(cluster, config), here, read())
+    return binding.open_layout(admin, config, _count(cluster, config), here, read(), first_format)
 
 
 def _binding_here(

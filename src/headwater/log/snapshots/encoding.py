@@ -3,6 +3,10 @@
 A commit writes one of each for every changed agent. These encoders take a sixth of fastavro's time.
 One test verifies, field by field, that they produce the same bytes. Another compares how these
 decoders and fastavro handle damaged bytes.
+
+An increment with operations of format 5 has the schema ``Snapshot.fold4``, which adds the fold
+version after the payload. Release 0.12.0 raises at it. A fingerprint alone would not do: its bulk
+reader ignores the header of a record that ends with its payload.
 """
 
 from __future__ import annotations
@@ -17,8 +21,14 @@ import msgspec
 
 from headwater.log.chain import HASH_BYTES
 from headwater.log.fold import Head
+from headwater.log.records import FOLD_VERSIONS, NEWEST_FOLD, unknown_fold
 from headwater.log.records import encode_long as _long
-from headwater.wire import HEADER_BYTES, codec
+from headwater.state.patch import patch_format
+from headwater.state.values.codec import split_array
+from headwater.wire import HEADER_BYTES, PREVIOUS_FORMAT, RecordCodec, codec
+
+_FOLD_4 = "Snapshot.fold4"
+_ENCODED_FOLD = _long(NEWEST_FOLD)
 
 # The two branches of an Avro union with null. A zero byte also ends an array.
 _NULL, _SOME = b"\x00", b"\x02"
@@ -197,9 +207,10 @@ def snapshot(
     ``how`` names the compression codec. The keyword arguments describe the stored form, and replace
     the ``payload`` and ``previous`` of ``source``.
     """
+    needs_fold = source.kind == "INCREMENTAL" and _has_new_operations(source.payload)
     return b"".join(
         (
-            codec("Snapshot").header,
+            codec(_FOLD_4 if needs_fold else "Snapshot").header,
             _bytes(source.snapshot_id.encode()),
             _text(source.agent_id),
             _TYPES[source.kind],
@@ -226,24 +237,49 @@ def snapshot(
             pointers(previous),
             _long(len(payload)),
             payload,
+            _ENCODED_FOLD if needs_fold else b"",
         )
     )
+
+
+def _has_new_operations(payload: bytes) -> bool:
+    """Whether a patch in an increment's payload needs format 5."""
+    with suppress(msgspec.DecodeError):  # no reader applies such a payload
+        return any(patch_format(patch) > PREVIOUS_FORMAT for patch in split_array(payload))
+    return False
+
+
+def snapshot_codec(value: bytes) -> RecordCodec:
+    """The codec that encodes a snapshots record again, with all fields that it has."""
+    variant = codec(_FOLD_4)
+    return variant if value.startswith(variant.header) else codec("Snapshot")
+
+
+def payload_end(value: bytes) -> int:
+    """Where the payload of a snapshots record ends. Raises ValueError for an unknown schema or fold
+    version.
+    """
+    if value.startswith(codec("Snapshot").header):
+        return len(value)
+    if value.startswith(codec(_FOLD_4).header) and value.endswith(_ENCODED_FOLD):
+        return len(value) - len(_ENCODED_FOLD)
+    raise ValueError("another schema")
 
 
 def read_snapshot(value: bytes) -> tuple[Any, ...]:
     """The fields of a snapshots record in the schema's order, pointers as tuples.
 
-    Raises :class:`UndecodableRecord`.
+    Raises :class:`UndecodableRecord` and :class:`UnsupportedFormat`.
     """
-    schema = codec("Snapshot")
-    if value.startswith(schema.header):
-        # If this fails, fastavro decodes the record. It accepts the other encodings that Avro
-        # allows, and explains what is wrong with a broken record.
-        with suppress(LookupError, ValueError):
-            return snapshot_fields(value)
-    record = schema.decode(value)
+    # If this fails, fastavro decodes the record. It accepts the other encodings that Avro allows,
+    # and explains what is wrong with a broken record.
+    with suppress(LookupError, ValueError):
+        return snapshot_fields(value)
+    record = snapshot_codec(value).decode(value)
+    if record.get("fold", NEWEST_FOLD) not in FOLD_VERSIONS:
+        raise unknown_fold(record["fold"])
     record["previous"] = [tuple(pointer.values()) for pointer in record["previous"]]
-    return tuple([record[field["name"]] for field in schema.schema["fields"]])
+    return tuple([record[field["name"]] for field in codec("Snapshot").schema["fields"]])
 
 
 def hashes_at(value: bytes) -> int:
@@ -278,8 +314,8 @@ def offsets_in_snapshot(value: bytes) -> tuple[int, int, int]:
     Returns where ``events_offset`` begins, where it ends, and where ``chunks`` begins. The field
     ``previous`` follows ``chunks``.
     """
-    at = _after_header(value, "Snapshot")
-    at = _after_text(value, at)  # snapshot_id
+    payload_end(value)  # checks the schema
+    at = _after_text(value, HEADER_BYTES)  # snapshot_id
     at = _after_text(value, at)  # agent_id
     begin = _after_pattern(_TO_EVENTS_OFFSET, value, at)
     end = _after_longs(value, begin, 1)
@@ -381,6 +417,7 @@ def snapshot_fields(value: bytes) -> tuple[Any, ...]:
     LookupError or ValueError for others.
     """
     # The sizes are inlined for speed: a hash has 32 bytes, a nonce 16, and an enum's symbol one.
+    end = payload_end(value)
     snapshot_id, at = _text_at(value, HEADER_BYTES)
     agent_id, at = _text_at(value, at)
     kind = _TYPE_NAMES[value[at]]
@@ -405,12 +442,13 @@ def snapshot_fields(value: bytes) -> tuple[Any, ...]:
     chunks, at = _longs_at(value, at)
     previous, at = _pointers_at(value, at)
     size, at = _long_at(value, at)
-    _check_end(value, at + size)
+    if size < 0 or at + size != end:
+        raise ValueError("another size")
     return (
         snapshot_id, agent_id, kind, from_version, to_version, from_hash, to_hash, sequence, epoch,
         nonce, events_offset, session_id, request_id, node_id, created_at, change_count,
         inapplicable, state_hash, checksum, how, original_size, compressed_size, chunks, previous,
-        value[at:],
+        value[at:end],
     )  # fmt: skip
 
 
@@ -471,8 +509,3 @@ def _pointers_at(value: bytes, at: int) -> tuple[list[tuple[int, int, int, int]]
     numbers, at = _longs_at(value, at, longs_per_item=4)
     fields = iter(numbers)  # each pointer takes the next four
     return list(zip(fields, fields, fields, fields, strict=True)), at
-
-
-def _check_end(value: bytes, end: int) -> None:
-    if end != len(value):
-        raise ValueError("another size")

@@ -252,9 +252,9 @@ def verify_records(
     hashes_at = 0  # where `record` has its `from_hash`, which its `to_hash` follows
     # For speed, this searches the bytes for the expected hashes instead of decoding the fields.
     for record, pointer in zip(records, pointers_after(entry, known), strict=True):
-        # The payload is the last field, and the index has its size.
-        payload_at = len(record) - pointer.size
-        payload = memoryview(record)[payload_at:]
+        payload_end = encoding.payload_end(record)
+        payload_at = payload_end - pointer.size  # the index has the payload's size
+        payload = memoryview(record)[payload_at:payload_end]
         if payload_at < 0 or sha256(payload).digest() not in record:  # the checksum
             return None
         if agent is not None:

@@ -38,6 +38,7 @@ from headwater.concurrency.threads import check_cancelled, together
 from headwater.config import Config
 from headwater.diagnostics.text import Throttle, error_text
 from headwater.errors import HeadwaterError, Unavailable
+from headwater.fleet.nodes import FORMAT_HEADER
 from headwater.fleet.records import NodeMode
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped, to_headwater
@@ -53,10 +54,8 @@ from headwater.wire.added_fields import added_headers
 
 log = logging.getLogger("headwater.lease")
 
-_FORMAT_HEADER = ("format", b"%d" % FORMAT)
-"""The newest format that this process reads. 0.12.0 takes a service or node without this header
-for one of format 2, and then refuses to start agents.
-"""
+_FORMAT_HEADER = (FORMAT_HEADER, b"%d" % FORMAT)
+"""The newest format that this process reads, whatever the cluster's. An upgrade goes by it."""
 
 INCARNATION_BYTES = 16
 _STRAINED_SHARE = 0.25

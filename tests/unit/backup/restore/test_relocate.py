@@ -84,6 +84,15 @@ def test_a_spliced_snapshot_is_the_one_that_encoding_gives(
     assert same == {k: v for k, v in record.items() if k not in ("events_offset", "chunks")}
 
 
+@given(snapshots)
+def test_an_increment_of_format_5_keeps_its_schema(record: dict[str, Any]) -> None:
+    variant, moving = codec("Snapshot.fold4"), relocation()
+    value = variant.encode(record | {"fold": 4})
+    spliced = moving._spliced_snapshot(value)
+    assert spliced == moving.snapshot_slowly(value)
+    assert variant.decode(spliced)["payload"] == record["payload"]
+
+
 entries = st.fixed_dictionaries(
     {
         "agent_id": texts,

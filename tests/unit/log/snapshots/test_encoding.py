@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from headwater.log.fold import Head
+from headwater.errors import UnsupportedFormat
+from headwater.log.fold import Head, genesis, new_agent
 from headwater.log.records import encode_long
 from headwater.log.snapshots import encoding
-from headwater.log.snapshots.chunks import seal
+from headwater.log.snapshots.chunks import decode_snapshot, seal
 from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
-from headwater.log.snapshots.full_and_incremental import decode_entry, encode_entry
+from headwater.log.snapshots.full_and_incremental import (
+    decode_entry,
+    encode_entry,
+    full_snapshot,
+    increment,
+    pack_patches,
+)
+from headwater.log.snapshots.integrity import verify_records
+from headwater.state.patch import SET, encode_patch
 from headwater.wire import HEADER_BYTES, codec
+from tests.support.formats import NEW_PATCH, OLD_PATCH
 
 LONG = st.integers(-(2**63), 2**63 - 1)
 HASH = st.binary(min_size=32, max_size=32)
@@ -136,3 +148,48 @@ def test_single_fields_of_snapshots(found: Snapshot) -> None:
     at = encoding.hashes_at(value)
     assert value[at : at + 64] == found.from_hash + found.to_hash
     assert encoding.made_at(value, at) == (found.created_at, found.inapplicable)
+
+
+ORIGIN: dict[str, Any] = {"events_offset": 0, "node_id": "n", "created_at": 0}
+
+
+def _increment(*patches: bytes) -> Snapshot:
+    head = genesis("a")
+    return increment(
+        msgspec.structs.replace(head, version=len(patches), hash=b"h" * 32),
+        from_version=0,
+        from_hash=head.hash,
+        change_count=len(patches),
+        payload=pack_patches(patches),
+        **ORIGIN,
+    )
+
+
+@pytest.mark.parametrize("size", [0, 1_000_000])
+@pytest.mark.parametrize(("last", "name"), [(OLD_PATCH, "Snapshot"), (NEW_PATCH, "Snapshot.fold4")])
+def test_only_an_increment_with_a_new_operation_has_the_new_schema(
+    size: int, last: bytes, name: str
+) -> None:
+    """Also if it is compressed, and in chunks."""
+    noise = encode_patch([(SET, ["data", "noise"], os.urandom(size) + bytes(size))])
+    sealed = seal(made := _increment(noise, b"\xc0", last))
+    chunks = dict(enumerate(value for _, value in sealed.chunks))
+    value = sealed.value(list(chunks))
+    assert (bool(chunks), value[:HEADER_BYTES]) == (bool(size), codec(name).header)
+    assert codec(name).encode(codec(name).decode(value)) == value
+    assert encoding.snapshot_fields(value) == _as_fastavro_reads(value)
+    assert decode_snapshot(value, lambda _: chunks) == made
+
+
+def test_an_increment_of_a_newer_fold_or_schema_is_never_applied() -> None:
+    full, made = full_snapshot(new_agent("a"), **ORIGIN), _increment(OLD_PATCH)
+    pointers = Pointer(0, 0, 0, len(full.payload)), Pointer(1, 0, 1, len(made.payload))
+    entry = IndexEntry(genesis("a"), made.to_hash, pointers)
+    first, body = seal(full).value(), seal(made).value()[HEADER_BYTES:]
+    variant = codec("Snapshot.fold4").header + body
+    assert verify_records([first, variant + encode_long(4)], entry)
+    for newer in (variant + encode_long(5), b"\xc3\x01newer..." + body):
+        with pytest.raises(ValueError, match="another schema"):
+            verify_records([first, newer], entry)
+        with pytest.raises(UnsupportedFormat, match="upgrade headwater"):
+            decode_snapshot(newer)
