@@ -3,9 +3,9 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
-import time
 from subprocess import PIPE
 
 import pytest
@@ -80,12 +80,16 @@ def test_a_reader_and_an_owner_raise(hw, old):
     line, env = [sys.executable, "-m", "forgotten"], environment(hw.config) | old
     with subprocess.Popen(line, env=env, stdin=PIPE, stdout=PIPE, text=True) as program:
         assert program.stdout.readline() == "ready\n"
-        add_tag(hw, "owned", claim="steal")
+        program.send_signal(signal.SIGSTOP)  # so that its lease expires
+        try:
+            add_tag(hw, "owned")
+        finally:
+            program.send_signal(signal.SIGCONT)
         add_tag(hw, "shared", claim=None)
         add_tag(hw, "tail")
         add_tag(hw, "parts", PART_BYTES)
         found = json.loads(program.communicate("increment tail parts owned\n", 120)[0])
-    assert found == dict.fromkeys(found, "UnsupportedFormat") | {"owner": "Fenced"}
+    assert found == dict.fromkeys(found, "UnsupportedFormat")
 
 
 def test_services_neither_repair_nor_skip_nor_delete(hw, old, tmp_path):
@@ -101,19 +105,17 @@ def test_services_neither_repair_nor_skip_nor_delete(hw, old, tmp_path):
     with programs(config, tmp_path) as started:
         running = [started.start(words[0], "headwater", words, **old) for words in services]
         running[-1].await_logged("upgrade headwater")
-        for words in (["prune", "--yes"], ["verify"], ["repair", "increment", "tail", "--yes"]):
-            done = started.start(words[0], "headwater", words, **old)
-            done.wait()
-            print(words, done.exit_status, done.tail())
-        time.sleep(10)  # for some audits
-        for each in running:
-            print(each.name, each.exit_status, each.tail())
+        running[0].await_logged("upgrade headwater")  # its audit has met the records
+        running[2].await_logged("upgrade headwater")
+        repairs = [["repair", name, "--yes"] for name in ("increment", "tail")]
+        for number, words in enumerate([["prune", "--yes"], ["verify"], *repairs]):
+            done = started.start(f"command-{number}", "headwater", words, **old)
+            assert done.wait() and "upgrade headwater" in done.tail(), done.tail()
 
     assert hashes(hw) == before[0]
     assert set(before[1]) <= set(values_in(config, "snapshots"))
     assert not values_in(config, "dead-letters")
     failures = [each.failure for each in read_incidents(config) if each.failure]
-    print(failures)
     assert "STATE_CORRUPTION" not in {each.type for each in failures}
     compact(hw)
     assert_verified(hw)
