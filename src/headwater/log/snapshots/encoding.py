@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -23,7 +23,7 @@ from headwater.log.chain import HASH_BYTES
 from headwater.log.fold import Head
 from headwater.log.records import FOLD_VERSIONS, NEWEST_FOLD, unknown_fold
 from headwater.log.records import encode_long as _long
-from headwater.state.patch import patch_format
+from headwater.state.patch import EDIT, patch_format
 from headwater.state.values.codec import split_array
 from headwater.wire import HEADER_BYTES, PREVIOUS_FORMAT, RecordCodec, codec
 
@@ -242,8 +242,20 @@ def snapshot(
     )
 
 
+class _BasicOperation(msgspec.Struct, array_like=True, gc=False):
+    """An operation that format 4 has. Its other parts are skipped."""
+
+    code: Annotated[int, msgspec.Meta(lt=EDIT)]
+
+
+_decode_basic_patches = msgspec.msgpack.Decoder(list[list[_BasicOperation]]).decode
+
+
 def _has_new_operations(payload: bytes) -> bool:
     """Whether a patch in an increment's payload needs format 5."""
+    with suppress(msgspec.DecodeError, RecursionError):
+        _decode_basic_patches(payload)  # several times as fast as one patch after the other
+        return False
     with suppress(msgspec.DecodeError):  # no reader applies such a payload
         return any(patch_format(patch) > PREVIOUS_FORMAT for patch in split_array(payload))
     return False
