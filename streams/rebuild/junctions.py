@@ -16,7 +16,7 @@ from headwater.backup.restore.losses import Losses
 from headwater.backup.restore.mends import unknown_hash
 from headwater.kafka.offsets import offset_of
 from headwater.log.chain import hash_after_claim
-from headwater.log.fold import OUTSIDE, RESETTING, Head
+from headwater.log.fold import OUTSIDE, Head, resets
 from headwater.log.lifecycle.deletions import Deletion, decode_deletion, is_deletion_key
 from headwater.log.records import READERS, SKIPPED, StateChange
 from headwater.recovery.fallbacks import head_before
@@ -73,7 +73,7 @@ class PartitionHistory:
                 self._deletions[key.partition(b"\0")[0]].append(decode_deletion(value))
         for event, change in store.changes(store.position.next_offset, store.events.end):
             key, offset = change.agent_id.encode(), offset_of(event)
-            note = note_in(event) if change.kind in ("BARRIER", *RESETTING) else None
+            note = note_in(event) if change.kind == "BARRIER" or resets(change) else None
             if note is not None:
                 self._take_noted(key, offset, change, note)
             elif change.kind == "CLAIM":

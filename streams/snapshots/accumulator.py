@@ -41,7 +41,7 @@ from headwater.log.checkpoints import POLICY_KEY, id_by_policy, mark, noted
 from headwater.log.fold import (
     OUTSIDE,
     PATCHING,
-    RESETTING,
+    resets,
     Admission,
     Head,
     genesis,
@@ -638,7 +638,7 @@ class ChangeAccumulator:
     def _admit(self, agent: Tracked, change: StateChange, value: bytes, offset: int) -> None:
         """Admit a decoded record to the agent's chain, or count it as refused."""
         before = agent.head
-        if change.kind in RESETTING and agent.patches:
+        if resets(change) and agent.patches:
             agent.seal(offset)
         admission = agent.take(change, value)
         if admission is not Admission.ADMITTED:
@@ -657,13 +657,15 @@ class ChangeAccumulator:
         if large is not None and before.owned and may_hide_wait(large.summary):
             # Before 0.10.0, a summary did not show a new wait. None means: read it from the state.
             self.lives.set_wait(agent.key, None)
-        if change.kind in RESETTING:
+        if resets(change):
             self._take_reset(agent, change, patch, offset)
         elif patch:
             agent.patches.append(patch)
             # Patches after a large one go into the next increment.
             agent.pending_bytes += len(patch) if large is None else large.size
-            if self._watches_patches:
+            if change.kind == "RESTORE":
+                self._pending.is_awaited = True
+            elif self._watches_patches:
                 self._checkpoint_if_triggered(agent, visible_patch)
         agent.in_parts |= large is not None
         self._pending.size_bytes += len(value)

@@ -1,7 +1,7 @@
 """Agents between commits: heads, chains and pending patches, and the batch for a commit.
 
 A *harvest* moves all pending changes into a `Batch`. A *mark* is a checkpoint. A *reset* is a
-DELETE or RESTORE record, after which the agent's snapshots begin a new chain.
+DELETE, or a RESTORE with the whole state. After it, the agent's snapshots begin a new chain.
 """
 
 from __future__ import annotations

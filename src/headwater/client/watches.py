@@ -28,7 +28,7 @@ from headwater.errors import (
 from headwater.lifecycle.lifecycle import Lifecycle
 from headwater.lifecycle.queries.confirmation import ask_again, confirmed
 from headwater.lifecycle.queries.outcomes import DELETED, STATUS_KINDS, WatchOutcome, outcome_at
-from headwater.log.fold import RESETTING, VERSIONED, Admission, FoldedAgent, fold
+from headwater.log.fold import VERSIONED, Admission, FoldedAgent, fold
 from headwater.log.records import StateChange
 from headwater.producer.sessions.context import Context
 from headwater.producer.steps.waits import AgentWait
@@ -354,7 +354,7 @@ class UpdateWatch(Watch[Update]):
         made = partial(Update, agent_id=head.agent_id, version=head.version)
         if head.deleted:
             return made(patch=[], deleted=True)
-        if change.kind in RESETTING or head.version == 1:
+        if change.kind == "RESTORE" or head.version == 1:
             return _whole(agent)
         if not change.patch or agent.inapplicable != before.inapplicable:
             ops = []

@@ -171,10 +171,18 @@ PATCHING = frozenset({"CHANGE", "RESTORE", SKIPPED})
 """Records whose ``patch`` is applied to the state."""
 VERSIONED = frozenset({"CHANGE", "RESTORE", "DELETE", SKIPPED})
 """Records that raise the version."""
-RESETTING = frozenset({"RESTORE", "DELETE"})
-"""Records that replace the state, whatever it was before."""
 _REVIVING = frozenset({"CLAIM", "CHANGE", "RESTORE"})
 """Records after which a deleted agent exists again."""
+_WHOLE_RESTORE_FOLD = 3
+"""Up to this fold version, the patch of a RESTORE applies to the empty state. In later ones, it
+applies to the present state, like that of a CHANGE.
+"""
+
+
+def resets(change: StateChange) -> bool:
+    """Whether a record replaces the state, whatever that was before."""
+    kind = change.kind
+    return kind == "DELETE" or (kind == "RESTORE" and change.fold <= _WHOLE_RESTORE_FOLD)
 
 
 @dataclass(slots=True)
@@ -240,7 +248,7 @@ def fold(agent: FoldedAgent, change: StateChange) -> Admission:
         if kind in PATCHING and is_in_parts(patch):
             raise Unprovable(f"agent {change.agent_id!r}: the parts of a change were not read")
         head = advance(agent.head, change)
-        if kind in RESETTING:
+        if resets(change):
             restored = restored_agent(head, patch if kind in PATCHING else b"")
             agent.document, agent.inapplicable = restored.document, restored.inapplicable
         elif patch and kind in PATCHING:

@@ -31,7 +31,7 @@ from headwater.errors import (
 from headwater.kafka.consume.reader import LogEndsEarlier
 from headwater.kafka.offsets import offset_of
 from headwater.log.checkpoints import is_held_key
-from headwater.log.fold import FoldedAgent, Head, fold, genesis, new_agent
+from headwater.log.fold import FoldedAgent, Head, fold, genesis, new_agent, resets
 from headwater.log.large_patches import ReadEvents, joined
 from headwater.log.records import StateChange, parse
 from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
@@ -343,13 +343,13 @@ def replay_all(events: Events, head: Head, read: ReadEvents) -> tuple[FoldedAgen
     """Like :func:`replay_to`, but from events alone.
 
     The replay begins at the agent's first event. If that does not lead to ``head``, it begins at
-    each RESTORE, newest first, since such an event has the whole state.
+    each RESTORE that has the whole state, newest first.
     """
     agent, refused = replay_to(new_agent(head.agent_id), 0, events, head, read)
     if refused is None:
         return agent, None
     for event in reversed(events.own):
-        if event.change.kind != "RESTORE":
+        if event.change.kind != "RESTORE" or not resets(event.change):
             continue
         empty = FoldedAgent(head_before(event.change), new_document())
         restored, reason = replay_to(empty, event.offset, events, head, read)

@@ -21,7 +21,7 @@ from headwater.log.checkpoint_markers import Forget, read_note, read_policy
 from headwater.log.fold import (
     OUTSIDE,
     PATCHING,
-    RESETTING,
+    resets,
     Admission,
     FoldedAgent,
     Head,
@@ -86,7 +86,7 @@ class AgentReplay:
             change, admission = recovery.fold(self.agent, event)
         except UndecodableRecord as error:
             return ReplayStep(self, event, UNDECODABLE, problem=str(error))
-        if change.kind in RESETTING:  # such a record also resets the agent's count
+        if resets(change):  # such a record also resets the agent's count
             inapplicable_before = 0
         if admission is Admission.ADMITTED and self.agent.inapplicable > inapplicable_before:
             return ReplayStep(self, event, NOT_APPLICABLE, change)
@@ -202,7 +202,7 @@ def _follows_loss(change: StateChange, head: Head) -> bool:
     are lost. The replay cannot admit such a record, so it has to begin again after it.
     """
     is_mend = change.session_id == "repair" or change.node_id == WRITER
-    return is_mend and change.kind in RESETTING and change.sequence > head.sequence + 1
+    return is_mend and resets(change) and change.sequence > head.sequence + 1
 
 
 def strict_snapshots(
@@ -302,7 +302,7 @@ class _Anchor:
         names_head = change.kind not in (*OUTSIDE, "CLAIM", SKIPPED) and change.prev is not None
         if names_head and not extended and len(self.runs) < _MOST_RUNS:
             head = head_before(change)
-            extended = [_EventRun(offset, head, head, change.kind in RESETTING)]
+            extended = [_EventRun(offset, head, head, resets(change))]
             self.runs += extended
         for run in extended:
             run.end = advance(run.end, change)

@@ -20,7 +20,7 @@ from msgspec.structs import asdict, replace
 from headwater.errors import InvalidState, UndecodableRecord, UnsupportedFormat
 from headwater.log.chain import hash_after_claim, record_digest
 from headwater.log.checkpoint_markers import Forget, Note, encode_note, read_note
-from headwater.log.fold import OUTSIDE, PATCHING, RESETTING, Admission, FoldedAgent, fold, new_agent
+from headwater.log.fold import OUTSIDE, PATCHING, Admission, FoldedAgent, fold, new_agent, resets
 from headwater.log.large_patches import PART_BYTES, cut, encode_large, joined
 from headwater.log.records import FOLD_VERSION, NO_PATCH, StateChange, parse
 from headwater.log.snapshots.encoding import IndexEntry
@@ -100,7 +100,7 @@ class OldAgent:
         """Fold a record with a converted patch; whether it is admitted."""
         lost = change.patch == _DELETED_PATCH
         admitted = _fold(self.agent, replace(change, patch=NO_PATCH) if lost else change)
-        if admitted and change.kind in RESETTING:
+        if admitted and resets(change):
             self.is_verified = not lost
         return admitted
 
