@@ -41,11 +41,11 @@ from headwater.log.checkpoints import POLICY_KEY, id_by_policy, mark, noted
 from headwater.log.fold import (
     OUTSIDE,
     PATCHING,
-    resets,
     Admission,
     Head,
     genesis,
     is_in_parts,
+    resets,
 )
 from headwater.log.large_patches import decode_large
 from headwater.log.lifecycle.deletions import (

@@ -245,11 +245,12 @@ class OutsideReader:
             if isinstance(patch, dict):
                 whole = b"".join(self._parts["events", partition, at] for at in patch["parts"])
                 patch = schemas.decode("events", "patch", kind, whole)
-            self._apply(agent_id, chain, kind, patch)
+            is_difference = kind == "RESTORE" and change["fold"] >= 4
+            self._apply(agent_id, chain, kind, patch, is_difference)
 
-    def _apply(self, agent_id, chain, kind, patch):
+    def _apply(self, agent_id, chain, kind, patch, is_difference):
         had_start = "start" in chain.runtime
-        if kind != "CHANGE":
+        if kind != "CHANGE" and not is_difference:
             chain.state = deepcopy(self.schemas.empty_state)
         if kind == "DELETE":
             chain.labels = {}

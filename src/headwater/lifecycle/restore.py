@@ -58,10 +58,12 @@ from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import AgentNotFound, HeadwaterError, PointNotFound, Unprovable
 from headwater.fleet.routes.derivation import derived_routes
 from headwater.fleet.routes.table import LABELS
+from headwater.kafka.topics.data_format import data_format
 from headwater.lifecycle.arguments import CLAIM_TIMEOUT
 from headwater.lifecycle.family.child_reports import inbox_of, send_owed_reports, try_owed_reports
 from headwater.lifecycle.undelete import Returning, find_returning, no_longer_kept
 from headwater.log.checkpoint_markers import CheckpointType
+from headwater.log.large_patches import PART_BYTES
 from headwater.log.lifecycle.deletions import WITH_OWNER
 from headwater.log.lifecycle.entry import NO_LIFE, LifeNote, UndoNote, after_deletion, after_restore
 from headwater.log.messages.inboxes import id_of_key, inbox_id, messages_of
@@ -74,8 +76,9 @@ from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
 from headwater.recovery.history.checkpoints import RESTORES
 from headwater.recovery.history.time_travel import PastState, at, last_state
+from headwater.state.diff import diff
 from headwater.state.model import Document, new_document
-from headwater.state.patch import SET
+from headwater.state.patch import REMOVE, SET, Op, encode_patch
 from headwater.state.runtime.belongings import (
     belongings_of,
     keep_belongings,
@@ -104,6 +107,9 @@ from headwater.state.runtime.lifecycle import (
 )
 from headwater.state.runtime.spawns import OUTBOX, VERSIONS, report_key, spawns_of
 from headwater.state.values.codec import copy_value, pack
+from headwater.wire import PREVIOUS_FORMAT
+
+_RUNTIME_PATH = ("tool_contexts", RUNTIME)
 
 
 def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
@@ -127,7 +133,10 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
         context.inboxes.bring_back(agent_id, returning.inbox, before, session._renew_claim)
         crash_point("undelete.after_inbox")
     kept, _ = session._send_checkpoint(CheckpointType.AUTOMATIC.value, label, details)
-    size_bytes = session._replacing(session._write_restore, document)
+    is_damaged = session.recovered.tried or session.recovered.inapplicable
+    # Only now: the checkpoint may have settled a doubt, which replaces the session's document.
+    difference = None if was_deleted or is_damaged else _difference(session, document)
+    size_bytes = session._replacing(session._write_restore, document, difference)
     if was_deleted:
         crash_point("undelete.after_record")
         _derive_routes(session, document, returning.labels)
@@ -140,6 +149,31 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
         checkpoint_id=kept.checkpoint_id,
         size_bytes=size_bytes,
     )
+
+
+def _difference(session: Session, document: Document) -> bytes | None:
+    """The patch from the session's state to ``document``; None if the cluster's format lacks
+    such a RESTORE, or if the patch is larger than the state.
+
+    It sets the runtime entries as a whole, because the life entry is derived from the patch alone.
+    """
+    number = data_format(session._context.config)
+    if number <= PREVIOUS_FORMAT:
+        return None
+    ops = diff(session._document, document, data_format=number)
+    if RUNTIME in document["tool_contexts"]:
+        ops = [op for op in ops if not _changes_runtime(op)]
+        ops.append((SET, _RUNTIME_PATH, document["tool_contexts"][RUNTIME]))
+    patch = encode_patch(ops)
+    return patch if len(patch) <= max(session.size_bytes, PART_BYTES) else None
+
+
+def _changes_runtime(op: Op) -> bool:
+    """Whether an operation changes only the content of the map of runtime entries."""
+    code, path, *_ = op
+    is_inside = tuple(path[:2]) == _RUNTIME_PATH
+    # Setting or removing the map itself decides its place among the keys.
+    return is_inside and not (len(path) == len(_RUNTIME_PATH) and code in (SET, REMOVE))
 
 
 def _prepare_undoing(

@@ -277,9 +277,20 @@ class Encoder:
         empty = _NULL * 3  # prev, sequence and patch
         return self._start("CLAIM", FOLD_VERSION) + empty + _cached_long(created_at)
 
-    def record(self, kind: str, prev: bytes, sequence: int, patch: bytes, created_at: int) -> bytes:
-        """Encode a record that extends the chain hash ``prev``."""
-        fold = fold_for(patch) if kind in _PATCHED_TYPES else FOLD_VERSION
+    def record(
+        self,
+        kind: str,
+        prev: bytes,
+        sequence: int,
+        patch: bytes,
+        created_at: int,
+        fold: int | None = None,
+    ) -> bytes:
+        """Encode a record that extends the chain hash ``prev``. Without ``fold``, it names the
+        version that its patch needs.
+        """
+        if fold is None:
+            fold = fold_for(patch) if kind in _PATCHED_TYPES else FOLD_VERSION
         prefix = self._prefixes.get((kind, fold)) or self._cache_prefix(kind, fold)
         return b"".join(
             (

@@ -21,7 +21,6 @@ from headwater.log.checkpoint_markers import Forget, read_note, read_policy
 from headwater.log.fold import (
     OUTSIDE,
     PATCHING,
-    resets,
     Admission,
     FoldedAgent,
     Head,
@@ -29,6 +28,7 @@ from headwater.log.fold import (
     advance,
     is_in_parts,
     new_agent,
+    resets,
 )
 from headwater.log.lifecycle.deletions import ERASES
 from headwater.log.records import SKIPPED, StateChange, parse

@@ -12,7 +12,7 @@ class Restored:
     """What a restore did: ``target`` was restored, and the agent is at ``version`` now.
 
     ``before`` is the version that it was at, and ``checkpoint_id`` the checkpoint that keeps it;
-    None where there was nothing to do. ``size_bytes`` is the size of the state in the event.
+    None where there was nothing to do. ``size_bytes`` is the size of the event's patch.
     """
 
     agent_id: str

@@ -51,7 +51,7 @@ from headwater.log.chain import record_digest
 from headwater.log.checkpoint_markers import encode_note
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.fold import VERSIONED, Head
-from headwater.log.records import Encoder
+from headwater.log.records import FOLD_VERSION, NEWEST_FOLD, Encoder
 from headwater.producer.effects.ledger import EffectLedger
 from headwater.producer.effects.ledger_writer import LedgerWriter, SessionEffects
 from headwater.producer.ownership.claim import Claim, Claimant, ClaimAttempt
@@ -180,6 +180,7 @@ class Session(AbstractSession):
         now_ms: int | None = None,
         document: Document | None = None,
         checkpoint_id: str | None = None,
+        fold: int | None = None,
     ) -> PendingRecord:
         """Send one event, and advance the session past it.
 
@@ -193,7 +194,7 @@ class Session(AbstractSession):
         sequence = self._sequence + 1
         version = self._version + 1 if record_type in VERSIONED else self._version
         now_ms = now_ms or self._context.event_time_ms(block)
-        value = self._encoder.record(record_type, self._hash, sequence, patch, now_ms)
+        value = self._encoder.record(record_type, self._hash, sequence, patch, now_ms, fold)
         chain_hash = record_digest(value)
         in_flight = self._in_flight
         caller = self._drafter if self._is_draft_open else current_caller()
@@ -628,10 +629,16 @@ class Session(AbstractSession):
         attach_copies(document, attached or {})
         return self._write_restore(document)
 
-    def _write_restore(self, document: Document) -> int:
-        """With the mutex: write ``document`` as a RESTORE, and return the size of its patch."""
-        patch = whole_patch(document)
-        pending = self._dispatch("RESTORE", patch, block=True, document=document)
+    def _write_restore(self, document: Document, difference: bytes | None = None) -> int:
+        """With the mutex: write ``document`` as a RESTORE, and return the size of its patch.
+
+        That has the whole state, unless ``difference`` leads there from the session's document.
+        """
+        if difference is None:
+            patch, fold = whole_patch(document), FOLD_VERSION
+        else:
+            patch, fold = difference, NEWEST_FOLD
+        pending = self._dispatch("RESTORE", patch, block=True, document=document, fold=fold)
         self._settle(pending, EVENTUAL)
         self._effects.restart()  # the program repeats these steps, as after a restart
         return len(patch)

@@ -268,9 +268,9 @@ def test_undoing_a_restore_opens_an_old_call_again(harness):
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_undoing_a_deletion_returns_the_keys_of_calls(harness, monkeypatch, is_interrupted):
-    def write_and_die(session, document):
+    def write_and_die(session, *args):
         monkeypatch.undo()
-        session._write_restore(document)
+        session._write_restore(*args)
         raise SystemExit
 
     refund(harness, "A")
