@@ -22,10 +22,14 @@ TIMES = 200
 QUICK_TIMES = 60
 RESTORES = 50
 SIZES = {"50kb": 50 << 10, "1mb": 1 << 20}
+LARGE_BYTES = 60_000_000
+QUICK_LARGE_BYTES = 4_000_000
+LARGE_CALLS = ("diff", "export", "fork", "import", "restore")
 TARGETS = {
     "bytes_per_checkpoint_1mb": Target(at_most=4096),
     "save_vs_sqlite_1mb": Target(at_most=1),
     "restore_vs_postgres_1mb": Target(at_most=1),
+    **{f"large_{call}_vs_get": Target(at_most=3) for call in LARGE_CALLS},
 }
 _COMMIT_S = 0.25
 _COMPACTED = ("snapshots", "index", "checkpoints")
@@ -39,12 +43,18 @@ _POSTGRES = {"shared_buffers": "256MB", "max_wal_size": "4GB", "fsync": "off"}
 def run(*, quick: bool) -> Report:
     """Three alternating rounds of each size."""
     times = QUICK_TIMES if quick else TIMES
+    large_bytes = QUICK_LARGE_BYTES if quick else LARGE_BYTES
     report = Report(
         name="checkpoint",
         question="what does a checkpoint of a state cost, of which 1 KB changed since the last?",
         quick=quick,
         targets=TARGETS,
-        setup={"state_bytes": SIZES, "checkpoints": times, "restores": RESTORES},
+        setup={
+            "state_bytes": SIZES,
+            "checkpoints": times,
+            "restores": RESTORES,
+            "large_bytes": large_bytes,
+        },
     )
     sizes = {"1mb": SIZES["1mb"]} if quick else SIZES
     report.notes += [
@@ -56,6 +66,7 @@ def run(*, quick: bool) -> Report:
         "read, as the server keeps pages; `uncached` without",
         "CPU is that of the process that saves and restores; brokers, the compactor and the "
         "PostgreSQL server are not in it",
+        "`large_*_vs_get`: CPU time of one call over that of a `get`, on a list of messages",
     ]
     if quick:
         report.notes.append(
@@ -77,7 +88,21 @@ def run(*, quick: bool) -> Report:
                     "patience_s": 4.0 if quick else 15.0,
                 }
                 _round(report, kafka, url, python, name, params)
+            say(f"round {number}: large")
+            _large(report, kafka, large_bytes)
     return report
+
+
+def _large(report: Report, kafka: Cluster, state_bytes: int) -> None:
+    config = fresh_config(kafka, 1, "checkpoint-large")
+    connect_topics(config)
+    given = {**settings_of(config), "state_bytes": state_bytes}
+    with compacting(config, _COMMIT_S):
+        result = run_side("benchmarks.checkpoint_sides:large", **given)
+    delete_topics(config, config.prefix)
+    report.add_side("headwater large", result)
+    for call in (*LARGE_CALLS, "export_snappy", "import_alone"):
+        report.add(**{f"large_{call}_vs_get": result[f"{call}_cpu_ms"] / result["get_cpu_ms"]})
 
 
 def _round(

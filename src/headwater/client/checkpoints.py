@@ -34,13 +34,14 @@ from headwater.recovery.history.checkpoints import (
     list_checkpoints,
 )
 from headwater.recovery.history.time_travel import Moment, last_state, travel
+from headwater.state.diff import is_unchanged
 from headwater.state.ids import check_not_own
 from headwater.state.model import Document, check_structure
 from headwater.state.runtime.fork_calls import note_inherited
 from headwater.state.runtime.journal import keep_outcome
 from headwater.state.runtime.ledger import LEDGER, LedgerEntries, restore_ledger
 from headwater.state.runtime.lifecycle import cancel_reason, is_failing, outcome_of, start_of
-from headwater.state.values.codec import copy_value, pack
+from headwater.state.values.codec import copy_stored, pack
 from headwater.wire.compression import check_codec
 
 _CONVERSATION_SESSION = "copy"
@@ -72,13 +73,12 @@ class AgentHistories:
     ) -> Recovered:
         """Begin an agent with a past state of another."""
         check_not_own(new_id)
-        trip = travel(self._recovery, agent_id, at)
-        trip.check_usable()
-        known = self.check_unused(new_id)
-        write = self.plan_fork(trip.recovered, new_id, later_effects=later_effects)
-        with self._beginning(new_id, session, known) as opened:
-            write(opened)
-        return self._written(new_id)
+        with self._recovery.sharing_snapshots():
+            trip = travel(self._recovery, agent_id, at)
+            trip.check_usable()
+            known = self.check_unused(new_id)
+            write = self.plan_fork(trip.recovered, new_id, later_effects=later_effects)
+        return self._create(new_id, session, known, write)
 
     def plan_fork(
         self, origin: Recovered, new_id: str, *, later_effects: bool
@@ -120,7 +120,7 @@ class AgentHistories:
             opened.delete(erase=True)
 
     def _forked(self, origin: Recovered) -> Document:
-        document: Document = copy_value(origin.agent.document)
+        document = _copy_to_continue(origin.agent.document)
         is_cancelled = cancel_reason(document) is not None
         needs_past = is_cancelled and LedgerEntries(document["tool_contexts"]).lacks_cancelled_step
         _continue_last_step(document, self._before_cancellation(origin) if needs_past else None)
@@ -149,6 +149,21 @@ class AgentHistories:
                 f"this id, whose later effects are not known. {_OPT_OUT}"
             )
         return last
+
+    def _create(
+        self, new_id: str, session: IdLike | None, known: Head, write: Callable[[Session], None]
+    ) -> Recovered:
+        """Begin an agent by ``write``, and return it. Only what follows its state is read back."""
+        with self._beginning(new_id, session, known) as opened:
+            write(opened)
+            written = opened._as_recovered()
+        head = written.head
+        if opened.version == head.version:  # otherwise the release has changed the document
+            seen = self._context.causality.past.offsets.get(written.partition, 0)
+            found = self._recovery.advance(written, until=max(seen, written.next_offset))
+            if found.head.exists and found.head.sequence > head.sequence:
+                return found
+        return self._written(new_id)
 
     def _written(self, agent_id: str) -> Recovered:
         """With all that this process has written: an isolated broker may have an older log."""
@@ -183,15 +198,17 @@ class AgentHistories:
     def export_checkpoint(self, agent_id: str, checkpoint_id: str, codec: str) -> bytes:
         """Encode a checkpoint with its state."""
         check_codec(codec)
-        trip = travel(self._recovery, agent_id, checkpoint_id)
-        if trip.checkpoint is None:
-            raise PointNotFound(f"agent {agent_id!r}: {checkpoint_id!r} is no checkpoint")
-        check_exportable(agent_id, trip.recovered.agent.document)
+        with self._recovery.sharing_snapshots():
+            trip = travel(self._recovery, agent_id, checkpoint_id)
+            if trip.checkpoint is None:
+                raise PointNotFound(f"agent {agent_id!r}: {checkpoint_id!r} is no checkpoint")
+            check_exportable(agent_id, trip.recovered.agent.document)
+            has_later_effects = self._has_later_effects(trip.recovered)
         checkpoint = trip.checkpoint
-        if self._has_later_effects(trip.recovered):
+        if has_later_effects:
             details = {**checkpoint.details, _HAS_LATER_EFFECTS: True}
             checkpoint = replace(checkpoint, metadata=pack(details))
-        data = encode_export(checkpoint, trip.recovered.agent.document, codec)
+        data = encode_export(checkpoint, trip.recovered.agent.document, codec, trip.state_hash)
         return encrypt_export(keyring_of(self._recovery.config), data)
 
     def _has_later_effects(self, past: Recovered) -> bool:
@@ -213,30 +230,33 @@ class AgentHistories:
         check_not_own(new_id)
         check_structure(stored, checkpoint.agent_id)
         known = self.check_unused(new_id)
-        document: Document = copy_value(stored)
+        document = _copy_to_continue(stored)
         _continue_last_step(document, None)
         details = checkpoint.details
         has_later_effects = details.pop(_HAS_LATER_EFFECTS, False)
-        if later_effects and (original := self._original(checkpoint, stored)):
-            self._add_later_effects(document, original)
-        elif later_effects and has_later_effects:
-            raise PointNotFound(
-                f"agent {checkpoint.agent_id!r} had made effects after this checkpoint, and this "
-                f"cluster lacks their records. {_OPT_OUT}"
-            )
+        with self._recovery.sharing_snapshots():
+            if later_effects and (original := self._original(checkpoint, stored)):
+                self._add_later_effects(document, original)
+            elif later_effects and has_later_effects:
+                raise PointNotFound(
+                    f"agent {checkpoint.agent_id!r} had made effects after this checkpoint, and "
+                    f"this cluster lacks their records. {_OPT_OUT}"
+                )
         note_inherited(document)
         write = self._plan_copy(checkpoint.agent_id, stored, new_id, document)
-        with self._beginning(new_id, session, known) as opened:
+        origin = {"agent_id": checkpoint.agent_id, "checkpoint_id": checkpoint.checkpoint_id}
+
+        def write_with_checkpoint(opened: Session) -> None:
             write(opened)
-            origin = {"agent_id": checkpoint.agent_id, "checkpoint_id": checkpoint.checkpoint_id}
             opened.checkpoint(checkpoint.type, checkpoint.label, {**details, "imported": origin})
-        return self._written(new_id)
+
+        return self._create(new_id, session, known, write_with_checkpoint)
 
     def _original(self, checkpoint: Checkpoint, stored: Document) -> Recovered | None:
         """The exported state in this cluster's log, where another agent may have the same id."""
         with suppress(AgentNotFound, PointNotFound):
             past = travel(self._recovery, checkpoint.agent_id, checkpoint.version).recovered
-            if pack(past.agent.document) == pack(stored):
+            if is_unchanged(past.agent.document, stored):
                 return past
         return None
 
@@ -263,6 +283,12 @@ class AgentHistories:
             if opened.recovered.head.sequence != known.sequence + 1:
                 raise _exists(new_id)
             yield opened
+
+
+def _copy_to_continue(stored: Document) -> Document:
+    """A document for a new agent. It shares the two lists, which no fork or import edits."""
+    lists = ("messages", "execution_history")
+    return {name: value if name in lists else copy_stored(value) for name, value in stored.items()}
 
 
 def _continue_last_step(document: Document, before_cancellation: Document | None) -> None:

@@ -76,7 +76,7 @@ from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
 from headwater.recovery.history.checkpoints import RESTORES
 from headwater.recovery.history.time_travel import PastState, at, last_state
-from headwater.state.diff import diff
+from headwater.state.diff import diff, is_unchanged
 from headwater.state.model import Document, new_document
 from headwater.state.patch import REMOVE, SET, Op, encode_patch
 from headwater.state.runtime.belongings import (
@@ -106,7 +106,7 @@ from headwater.state.runtime.lifecycle import (
     start_of,
 )
 from headwater.state.runtime.spawns import OUTBOX, VERSIONS, report_key, spawns_of
-from headwater.state.values.codec import copy_value, pack
+from headwater.state.values.codec import copy_stored, copy_value
 from headwater.wire import PREVIOUS_FORMAT
 
 _RUNTIME_PATH = ("tool_contexts", RUNTIME)
@@ -123,7 +123,7 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
         _prepare_undoing(session, target, last, returning)
         present = _last_of_life(target, last).agent.document
     document = _restored_state(session, target, present)
-    if pack(session._document) == pack(document):
+    if _is_same(session._document, document):
         if LedgerEntries(document["tool_contexts"]).is_uncounted:
             session._effects.restart()  # only its memory says that it has come to an effect since
         return Restored(agent_id=agent_id, version=before, before=before, target=target)
@@ -149,6 +149,11 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
         checkpoint_id=kept.checkpoint_id,
         size_bytes=size_bytes,
     )
+
+
+def _is_same(one: Document, other: Document) -> bool:
+    """Most versions differ in the number of messages, which spares a pass over the state."""
+    return len(one["messages"]) == len(other["messages"]) and is_unchanged(one, other)
 
 
 def _difference(session: Session, document: Document) -> bytes | None:
@@ -275,10 +280,10 @@ def _restored_state(session: Session, target: Recovered, present: Document) -> D
     """``present`` is the agent's state, or its last one if it is deleted."""
     context, agent_id, past = session._context, session.agent_id, target.agent.document
     was_deleted = not session._document["session_id"]
-    if not was_deleted and pack(present) == pack(past):
+    if not was_deleted and _is_same(present, past):
         return present
     _check_same_life(agent_id, target.version, past, present)
-    document: Document = copy_value(past)
+    document: Document = copy_stored(past)
     restore_ledger(document, present)
     restore_runtime(document, present)
     keep_calls(document, runtime_of(past), context.now_ms(), is_past=True)

@@ -18,8 +18,8 @@ from headwater.log.fold import PATCHING, Admission, Head, admit, is_in_parts
 from headwater.log.lifecycle.entry import acts_in
 from headwater.log.messages.inboxes import RUN_REQUEST
 from headwater.log.records import FOLD_VERSION, NO_PATCH, StateChange, fold_for, parse
-from headwater.state.patch import SET, decode_patch, encode_patch
-from headwater.state.values.codec import shallow
+from headwater.state.patch import SET, encode_patch
+from headwater.state.values.codec import decode, shallow
 from headwater.wire.compression import LIMIT_BYTES
 
 PART_BYTES = 900_000
@@ -78,7 +78,7 @@ def encode_large(patch: bytes, offsets: Sequence[int]) -> bytes:
 
 def _summary(patch: bytes) -> bytes:
     """The `LargePatch.summary` of a patch."""
-    ops = decode_patch(patch)
+    ops = decode(patch)  # this process has packed it
     field_ops = [op for op in ops if op[0] == SET and op[1] in _SUMMARY_FIELDS]
     last_acts = {}  # by the name of the runtime entry
     for act in acts_in(ops):

@@ -74,7 +74,7 @@ def codec_for(size_bytes: int) -> Codec:
     return Codec.SNAPPY if size_bytes < 10 * MEGABYTE else Codec.GZIP
 
 
-def compress(data: bytes, codec: Codec) -> bytes:
+def compress(data: bytes, codec: Codec, gzip_level: int = _GZIP_LEVEL) -> bytes:
     """``data`` in one codec; the same bytes each time, by the same version of its library.
 
     What does not compress comes out a little larger: a caller may keep it as NONE instead.
@@ -83,7 +83,7 @@ def compress(data: bytes, codec: Codec) -> bytes:
         case Codec.NONE:
             return data
         case Codec.GZIP:
-            gzip = zlib.compressobj(_GZIP_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)  # mtime is 0
+            gzip = zlib.compressobj(gzip_level, zlib.DEFLATED, _GZIP_WINDOW)  # mtime is 0
             return gzip.compress(data) + gzip.flush()
         case Codec.LZ4:
             return compress_frame(data)
@@ -98,12 +98,14 @@ def check_codec(name: str) -> None:
         raise ConfigError(f"a codec is one of {', '.join(CODECS)}, not {describe(name)}")
 
 
-def compressed(data: bytes, codec: str = "by-size") -> Compressed:
+def compressed(data: bytes, codec: str = "by-size", gzip_level: int = _GZIP_LEVEL) -> Compressed:
     """``data`` compressed as one of :data:`CODECS` says."""
     if codec == "adaptive":
         return adaptive(data)
     chosen = codec_for(len(data)) if codec == "by-size" else Codec(codec)
-    return Compressed(codec=chosen, original_size=len(data), data=compress(data, chosen))
+    return Compressed(
+        codec=chosen, original_size=len(data), data=compress(data, chosen, gzip_level)
+    )
 
 
 def adaptive(data: bytes, clock: Callable[[], float] = time.perf_counter) -> Compressed:

@@ -79,3 +79,12 @@ def test_a_header_with_a_deep_unknown_field_is_undecodable(deep):
         decode_life_note(header)
     with pytest.raises(UndecodableRecord):
         with_added("Layout", {}, header)
+
+
+@pytest.mark.parametrize("padding", [0, 500])
+def test_a_deep_item_is_found_among_many_shallow_ones(padding):
+    messages = pack([{"content": "x" * 300}] * 14)[1:]
+    kept, deep = (
+        b"\x9f" + messages + b"\x91" * levels + pack("x" * padding) for levels in (254, 255)
+    )
+    assert split_patches(payload_of([kept, deep])) == [kept, b"\xc0"]

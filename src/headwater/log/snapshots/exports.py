@@ -33,21 +33,33 @@ _MAGIC = _NAME + b"03"
 """Names the last format that changed the file, so that every release since then can read it."""
 _DIGEST_BYTES = 32
 _LENGTH_BYTES = 4
+_GZIP_LEVEL = 1
+"""A caller waits for the file. Level 6 takes nearly three times as long, and saves a tenth."""
 
 
-def encode_export(checkpoint: Checkpoint, document: Document, codec: str = "by-size") -> bytes:
+def encode_export(
+    checkpoint: Checkpoint,
+    document: Document,
+    codec: str = "by-size",
+    known_hash: bytes | None = None,
+) -> bytes:
     """Encode a checkpoint with its state. ``codec`` is one of
-    :data:`~headwater.wire.compression.CODECS`.
+    :data:`~headwater.wire.compression.CODECS`. ``known_hash`` is the hash of ``document``, if the
+    caller has computed it.
 
     Raises :class:`CorruptData` if ``document`` is not the checkpoint's state.
     """
     agent = FoldedAgent(_head_of(checkpoint), document)
     snapshot = full_snapshot(
-        agent, events_offset=0, node_id=checkpoint.node_id, created_at=checkpoint.created_at
+        agent,
+        events_offset=0,
+        node_id=checkpoint.node_id,
+        created_at=checkpoint.created_at,
+        known_hash=known_hash,
     )
     if checkpoint.state_hash not in (None, snapshot.state_hash):
         raise _invalid_file("state_hash", "the state is not that of the checkpoint")
-    packed = compressed(snapshot.payload, codec)
+    packed = compressed(snapshot.payload, codec, _GZIP_LEVEL)
     value = Sealed(snapshot=snapshot, codec=packed.codec.value, stored=packed.data).value()
     parts = [_MAGIC]
     for part in (encode_checkpoint(checkpoint), value):

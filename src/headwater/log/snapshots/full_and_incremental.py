@@ -80,9 +80,14 @@ def merge_payloads(payloads: Iterable[bytes]) -> tuple[int, bytes]:
 
 
 def full_snapshot(
-    agent: FoldedAgent, *, events_offset: int, node_id: str, created_at: int
+    agent: FoldedAgent,
+    *,
+    events_offset: int,
+    node_id: str,
+    created_at: int,
+    known_hash: bytes | None = None,
 ) -> Snapshot:
-    """A full snapshot of ``agent``. The caller validates the state."""
+    """A full snapshot of ``agent``. The caller validates the state, and may know its hash."""
     head = agent.head
     return _snapshot(
         head,
@@ -94,7 +99,7 @@ def full_snapshot(
         created_at=created_at,
         change_count=0,
         inapplicable=agent.inapplicable,
-        state_hash=state_hash(head.agent_id, agent.document),
+        state_hash=known_hash or state_hash(head.agent_id, agent.document),
         payload=pack(agent.document),
     )
 

@@ -22,11 +22,14 @@ The path of one ``with agent.change() as state``, whose methods come first in th
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 from weakref import ref
+
+import msgspec
 
 from headwater.concurrency.threads import Caller, current_caller, in_session_thread
 from headwater.config.convert import as_switch
@@ -50,7 +53,7 @@ from headwater.fleet.failures.audit import audit_record
 from headwater.log.chain import record_digest
 from headwater.log.checkpoint_markers import encode_note
 from headwater.log.checkpoints import Checkpoint
-from headwater.log.fold import VERSIONED, Head
+from headwater.log.fold import VERSIONED, FoldedAgent, Head
 from headwater.log.records import FOLD_VERSION, NEWEST_FOLD, Encoder
 from headwater.producer.effects.ledger import EffectLedger
 from headwater.producer.effects.ledger_writer import LedgerWriter, SessionEffects
@@ -65,6 +68,7 @@ from headwater.producer.publish.unreported import Hazard, OutcomeReport
 from headwater.producer.sessions.abstract_session import AbstractSession
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.restored import Restored as Restored
+from headwater.recovery import Recovered
 from headwater.recovery.history.time_travel import Moment, PastState, travel
 from headwater.state.conversations import attach_copies
 from headwater.state.drafts.draft import StateView
@@ -181,12 +185,13 @@ class Session(AbstractSession):
         document: Document | None = None,
         checkpoint_id: str | None = None,
         fold: int | None = None,
+        size_bytes: int | None = None,
     ) -> PendingRecord:
         """Send one event, and advance the session past it.
 
-        The new state is ``document`` if one is given, and otherwise what the draft has made. An
-        exception that comes before the event is sent leaves the session as it was. Nothing that
-        can fail may follow the sending.
+        The new state is ``document`` if one is given, and otherwise what the draft has made.
+        ``size_bytes`` is an upper bound on that document's size. An exception that comes before the
+        event is sent leaves the session as it was. Nothing that can fail may follow the sending.
         """
         patch = in_one_record(self._context, self._who.agent_id, patch, block)
         if self._blocked is not None:  # by another thread, since this caller took the mutex
@@ -218,7 +223,7 @@ class Session(AbstractSession):
         if document is None:
             self._close_draft()
         else:
-            self._install(document)
+            self._install(document, size_bytes)
         in_flight.interrupted, in_flight.sending = False, None
 
         if has_step_mark:
@@ -635,13 +640,32 @@ class Session(AbstractSession):
         That has the whole state, unless ``difference`` leads there from the session's document.
         """
         if difference is None:
-            patch, fold = whole_patch(document), FOLD_VERSION
+            patch, fold, kept_bytes = whole_patch(document), FOLD_VERSION, 0
         else:
-            patch, fold = difference, NEWEST_FOLD
-        pending = self._dispatch("RESTORE", patch, block=True, document=document, fold=fold)
+            patch, fold, kept_bytes = difference, NEWEST_FOLD, self._size_bytes
+        pending = self._dispatch(
+            "RESTORE",
+            patch,
+            block=True,
+            document=document,
+            fold=fold,
+            size_bytes=kept_bytes + len(patch),
+        )
         self._settle(pending, EVENTUAL)
         self._effects.restart()  # the program repeats these steps, as after a restart
         return len(patch)
+
+    def _as_recovered(self) -> Recovered:
+        """The agent after the session's last record, which must be settled. It shares the document.
+
+        The head admits the records that follow. Its other fields are right only after one of them.
+        """
+        claimed = self._claim.recovered
+        head = msgspec.structs.replace(
+            claimed.head, sequence=self._sequence, version=self._version, hash=self._hash
+        )
+        agent = FoldedAgent(head, self._document)
+        return dataclasses.replace(claimed, agent=agent, next_offset=self._in_flight.next_offset)
 
     # What a Transaction calls on its members.
 

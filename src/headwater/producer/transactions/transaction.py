@@ -74,6 +74,7 @@ from headwater.producer.sessions.unclaimed import UnclaimedSession
 from headwater.producer.sessions.working_copy import WorkingCopy
 from headwater.producer.transactions.inputs import InputGaps, TransactionInput
 from headwater.recovery import Recovered
+from headwater.recovery.followers.replicas import copied
 from headwater.state.drafts.draft import StateView
 
 log = logging.getLogger("headwater.transaction")
@@ -93,6 +94,8 @@ _MOST_LOSERS = 16
 """Further losers do not wait. Each waiting loser occupies a thread, and async tasks have only twice
 as many threads for their commits.
 """
+_FOLLOWED_BYTES = 100_000
+"""An agent is followed if its recovery has read this much. A smaller one is cheaper to recover."""
 _attempt_numbers = itertools.count(1)
 
 
@@ -665,11 +668,23 @@ class Transaction:
     def _read_free_agent(self, agent_id: str, session_id: IdLike | None) -> FreeAgent:
         if self._upgrade is not None:
             self._upgrade(agent_id).release()  # opened only so that its migrations run
-        recovered = self._context.recovery.recover_or_empty(agent_id)
+        recovered = self._newest(agent_id)
         who = same_session(recovered)
         if session_id is not None:
             who = replace(who, session_id=as_id(session_id, "session"))
         return FreeAgent(self._context, who, recovered)
+
+    def _newest(self, agent_id: str) -> Recovered:
+        """An agent at the end of its log, with a document of its own. A large one stays in memory,
+        so that the next transaction need not recover it.
+        """
+        replica = self._context.replica
+        if agent_id in replica:
+            return copied(replica.newest(agent_id))
+        recovered = self._context.recovery.recover_or_empty(agent_id)
+        if recovered.size_bytes >= _FOLLOWED_BYTES and not recovered.head.owned:
+            replica.follow([copied(recovered)])
+        return recovered
 
     def _attempt_until_committed(self, patches: Patches) -> None:
         """Run Kafka transactions until one is committed, or fails for good."""

@@ -62,6 +62,8 @@ class Point:
     """The offset of the first event that the state does not include."""
     created_at: int = 0
     """When the last snapshot that it includes was written, in ms since 1970; 0 without one."""
+    state_hash: bytes | None = None
+    """The hash of the state, if the look-up had to compute it."""
 
     @property
     def version(self) -> int:

@@ -57,6 +57,8 @@ class PastState:
 
     recovered: Recovered
     checkpoint: Checkpoint | None = None
+    state_hash: bytes | None = None
+    """The hash of the state, if the look-up had to compute it."""
 
     @property
     def moment(self) -> int | str:
@@ -129,6 +131,7 @@ def travel(recovery: Recovery, agent_id: str, moment: Moment) -> PastState:
             warnings=tuple(past.warnings),
         ),
         checkpoint=checkpoint,
+        state_hash=point.state_hash,
     )
 
 
@@ -509,7 +512,8 @@ class _MomentFinder:
 
 
 def _hash_of(point: Point) -> bytes:
-    return state_hash(point.agent.head.agent_id, point.agent.document)
+    point.state_hash = state_hash(point.agent.head.agent_id, point.agent.document)
+    return point.state_hash
 
 
 def when(created_at: int) -> str:

@@ -33,8 +33,9 @@ Whether bytes are a valid value depends only on the bytes. A shortage of memory 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Any
 
@@ -54,6 +55,10 @@ It is far below Python's recursion limit, so any process can unpack what another
 TOO_DEEP = f"nested deeper than {MAX_DEPTH} levels, or cyclic"
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _STR_ONLY = frozenset({str})
+_SIMPLE = SCALARS | {dict, list}
+_FEW_ITEMS = 12
+"""Up to this many items, a plain loop checks a container faster than iterators do."""
+_BATCH_ITEMS = 512
 _SUPPORTED = "None, bool, int, float, str, bytes, datetime, date, UUID, Decimal, tuple, set, \
 frozenset, list, dict with str keys"
 
@@ -236,35 +241,57 @@ def _unsupported(error: Refused, path: Sequence[PathItem]) -> UnsupportedValue:
 
 def _is_flat(value: Any, value_type: type) -> bool:
     """Whether the value is a list, or a dict with text keys, that holds only scalars."""
-    if value_type is dict:
+    if value_type is not dict:
+        return value_type is list and SCALARS.issuperset(map(type, value))
+    if len(value) > _FEW_ITEMS:
         items = value.values()
         return _STR_ONLY.issuperset(map(type, value)) and SCALARS.issuperset(map(type, items))
-    return value_type is list and SCALARS.issuperset(map(type, value))
+    for key, item in value.items():
+        if type(key) is not str or type(item) not in SCALARS:
+            return False
+    return True
 
 
 def _is_simple(value: Any, level: int) -> bool:
     """Whether the value has only scalars, lists and dicts, so that msgspec can encode it as is."""
     value_type = type(value)
-    if value_type is dict:
-        if not _STR_ONLY.issuperset(map(type, value)):
-            return False
-        items = value.values()
-    elif value_type is list:
-        items = value
-    else:
+    if value_type is not dict and value_type is not list:
         return value_type in SCALARS
     if level >= MAX_DEPTH:
         return False
-    if SCALARS.issuperset(map(type, items)):
-        return True
-    level += 1
-    for item in items:
-        item_type = type(item)
-        if item_type is dict or item_type is list:
-            # An empty container saves the call, unless it is too deep.
-            if (item or level >= MAX_DEPTH) and not _is_simple(item, level):
+    if len(value) > _FEW_ITEMS:
+        if value_type is dict and not _STR_ONLY.issuperset(map(type, value)):
+            return False
+        items = value.values() if value_type is dict else value
+        return SCALARS.issuperset(map(type, items)) or _are_simple(iter(items), level + 1)
+    if value_type is dict:
+        for key, item in value.items():
+            if type(key) is not str or not (type(item) in SCALARS or _is_simple(item, level + 1)):
                 return False
-        elif item_type not in SCALARS:
+        return True
+    for item in value:
+        if type(item) not in SCALARS and not _is_simple(item, level + 1):
+            return False
+    return True
+
+
+def _are_simple(values: Iterator[Any], level: int) -> bool:
+    """`_is_simple` for many values at one level, without a call for each.
+
+    It descends after each batch, so a cyclic value soon reaches `MAX_DEPTH`, however wide it is.
+    """
+    while batch := list(islice(values, _BATCH_ITEMS)):
+        types = set(map(type, batch))
+        if types <= SCALARS:
+            continue
+        if level >= MAX_DEPTH or not types <= _SIMPLE:
+            return False
+        dicts = [each for each in batch if type(each) is dict] if dict in types else []
+        lists = [each for each in batch if type(each) is list] if list in types else []
+        if not _STR_ONLY.issuperset(map(type, chain.from_iterable(dicts))):
+            return False
+        items = chain.from_iterable(chain(map(dict.values, dicts), lists))
+        if not _are_simple(items, level + 1):
             return False
     return True
 
@@ -455,8 +482,7 @@ def shallow(data: bytes) -> bytes:
 def _may_be_deep(data: bytes) -> bool:
     """Rules out most data quickly, so that `_is_well_formed` need not visit each item."""
     if len(data) < _MAX_SCANNED_BYTES:
-        opening_bytes = bytes(data).translate(None, _OTHER_BYTES)
-        return len(opening_bytes) >= _MAX_PACKED_DEPTH
+        return _openings(data) >= _MAX_PACKED_DEPTH
     # Every level takes a byte, so only long items can be deep. Follow those, level by level.
     short_bytes = _MAX_PACKED_DEPTH - _USUAL_LEVELS - 1
     long_items = [memoryview(data)]
@@ -466,11 +492,17 @@ def _may_be_deep(data: bytes) -> bool:
                 memoryview(item)
                 for container in long_items
                 for item in _items_of(container)
-                if len(item) > short_bytes
+                if (size := len(item)) > short_bytes
+                and (size >= _MAX_SCANNED_BYTES or _openings(item) >= short_bytes)
             ]
             if not long_items:
                 return False
     return True
+
+
+def _openings(data: bytes | msgspec.Raw) -> int:
+    """An upper bound on the number of containers in packed bytes."""
+    return len(bytes(data).translate(None, _OTHER_BYTES))
 
 
 def _items_of(data: memoryview) -> list[msgspec.Raw]:

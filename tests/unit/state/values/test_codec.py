@@ -343,3 +343,52 @@ def test_heaviest_part() -> None:
     value = {"data": {"small": 1, "big": ["x", "y" * 5000]}, "messages": ["x" * 100]}
     assert heaviest(value) == ("data", "big", 1)
     assert heaviest({"a": ["x" * 10] * 50, "b": ["x" * 10] * 50}) == ()
+
+
+def calls_during(work, *args):
+    """How many Python functions are called."""
+    events = []
+    sys.setprofile(lambda frame, event, arg: events.append(event))
+    try:
+        work(*args)
+    finally:
+        sys.setprofile(None)
+    return events.count("call")
+
+
+def test_a_long_list_is_checked_without_a_call_for_each_item():
+    messages = [{"role": "user", "content": [{"text": "x" * 300}]} for _ in range(5000)]
+    assert calls_during(pack, messages) < 100
+    # One call counts the opening bytes of a message, which is then not split.
+    assert calls_during(state_values.shallow, pack(messages)) < 5100
+
+
+@pytest.mark.parametrize("size", [1, 12, 13, 1500])
+@pytest.mark.parametrize("odd", [(1, 2), {1}, 1 << 70, Decimal(1), [[{"k": (1,)}]]], ids=repr)
+def test_an_odd_value_is_found_among_any_number_of_plain_ones(size, odd):
+    for last in (odd, [odd], {"k": odd}):
+        items = [*[{"k": [1]}] * size, last]
+        for value in (items, {str(n): item for n, item in enumerate(items)}):
+            assert repr(unpack(pack(value))) == repr(copy_value(value)) == repr(value)
+
+
+@pytest.mark.parametrize("size", [1, 12, 13, 1500])
+@pytest.mark.parametrize("bad", [{1: 2}, Colour.RED, OrderedDict(), bytearray()], ids=repr)
+def test_an_unsupported_value_is_found_among_any_number_of_plain_ones(size, bad):
+    plain = dict.fromkeys(map(str, range(size)), 1)
+    for value in ([*[[1]] * size, bad], plain | {"k": bad}, plain | {1: 1}):
+        for convert in (pack, copy_value):
+            with pytest.raises(UnsupportedValue):
+                convert(value)
+
+
+def test_the_limit_of_depth_is_the_same_for_wide_values():
+    value = []
+    for _ in range(MAX_DEPTH - 1):
+        value = [value, *range(20)]
+    assert unpack(pack(value)) == value
+    cyclic = []
+    cyclic += [cyclic] * 2000
+    for refused in ([value], [value] * 20, cyclic):
+        with pytest.raises(UnsupportedValue, match="nested deeper"):
+            pack(refused)
