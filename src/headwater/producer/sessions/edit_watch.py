@@ -14,24 +14,29 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
+from itertools import chain, compress, repeat
+from operator import attrgetter, is_, not_
 from typing import Any
 
 from headwater.concurrency.threads import current_caller
 from headwater.errors import ChangeRejected, format_path
-from headwater.state.drafts.loans import Place, entries_of
-from headwater.state.values.codec import SCALARS
+from headwater.state.drafts.loans import Loan, Place, entries_of
+from headwater.state.values.class_plans import fields_of_all
 from headwater.state.values.conversion import shown_path
 from headwater.state.values.objects import StoredObject, family_of
-from headwater.state.values.unknown_fields import is_noted
+from headwater.state.values.unknown_fields import noted_ids
 
 _PARTS_PER_CHANGE = 200
 """How many held parts a change compares again, on average. With more of them, some changes skip
 the comparison, so that the cost of a change does not follow what the program holds."""
 _FIRST_PRUNING = 10_000
 """With this many watched parts, dropped ones are removed without waiting for a change."""
+_INCOMPARABLE = (TypeError, ValueError, ChangeRejected)
+"""The errors from a new item that cannot be compared."""
 
 
 @dataclass(slots=True)
@@ -47,20 +52,17 @@ class _WatchedPart:
     is_own: bool
     """Whether the program has inserted it, and never read it from the state."""
 
-    def references(self) -> int:
-        """The value's reference count, without the references that Headwater itself adds."""
-        count = sys.getrefcount(self.value) - 2  # this part, and the argument of this call
-        return count - 1 if is_noted(self.value) else count
-
     def is_edited(self) -> bool:
         try:
             return _contents(self.value) != self.contents
-        except TypeError, ValueError, ChangeRejected:  # a new item that cannot be compared
+        except _INCOMPARABLE:
             return True
 
 
 _Parts = dict[int, _WatchedPart]
 """Watched parts, by the ids of their values."""
+
+_value_of, _old_contents_of = attrgetter("value"), attrgetter("contents")
 
 
 class SessionEditWatch:
@@ -91,6 +93,11 @@ class SessionEditWatch:
             self._prune(keep={*_edited_parts(self.parts.copy()), *self._own_compared})
         self._watch_parts(value, place, is_own=False)
 
+    def add_lent(self, loan: Loan) -> None:
+        """Watch what the program still holds of a lent value. It cannot edit the rest any more."""
+        if held := _held_parts(loan):
+            self.add(held, loan.place)
+
     def _watch_parts(self, value: Any, place: Place, *, is_own: bool) -> None:
         """Remember the current contents of all parts of a value.
 
@@ -98,10 +105,10 @@ class SessionEditWatch:
         """
         reader = id(current_caller())
         for part, contents in _walk_parts(value):
-            known = self.parts.get(id(part))
-            if not is_own or known is None or known.is_own:
-                self.parts[id(part)] = _WatchedPart(part, contents, place, reader, is_own)
-                self._uncompared.append(id(part))
+            key = id(part)
+            if not is_own or (known := self.parts.get(key)) is None or known.is_own:
+                self.parts[key] = _WatchedPart(part, contents, place, reader, is_own)
+                self._uncompared.append(key)
 
     def note_inserted(self, value: Any, place: Place) -> None:
         """Note a value that a change has stored. If the program keeps it, it will be watched."""
@@ -197,7 +204,17 @@ class SessionEditWatch:
 
 def _edited_parts(parts: _Parts) -> _Parts:
     """The edited parts, without the program's own."""
-    return {key: part for key, part in parts.items() if not part.is_own and part.is_edited()}
+    read = [part for part in parts.values() if not part.is_own]
+    types = [type(part.value) for part in read]
+    edited: _Parts = {}
+    for cls in set(types):
+        group = list(compress(read, map(is_, types, repeat(cls))))
+        with suppress(*_INCOMPARABLE):  # the usual case, for the whole group at once
+            contents = _contents_of_all(cls, list(map(_value_of, group)))
+            if contents == list(map(_old_contents_of, group)):
+                continue
+        edited |= {id(part.value): part for part in group if part.is_edited()}
+    return {key: edited[key] for key in parts if key in edited} if edited else edited
 
 
 def _unreachable(parts: _Parts) -> set[int]:
@@ -207,21 +224,56 @@ def _unreachable(parts: _Parts) -> set[int]:
     once more after the program has dropped it. So this counts references, as Python's own collector
     does.
     """
-    children = {
-        key: [child for child in map(id, part.contents) if child in parts]
-        for key, part in parts.items()
+    items = chain.from_iterable(map(_old_contents_of, parts.values()))
+    links = Counter(filter(parts.__contains__, map(id, items)))
+    noted = noted_ids()
+    # Each link is two references: one from the parent, and one from its copy in `contents`. Two
+    # more are the watched part and the argument of `getrefcount`. Any further one is the program's.
+    counts = map(sys.getrefcount, map(_value_of, parts.values()))
+    held = {
+        key
+        for key, count in zip(parts, counts, strict=True)
+        if count > 2 * links.get(key, 0) + 2 + (key in noted)
     }
-    links = Counter(child for child_ids in children.values() for child in child_ids)
-    # Each link is two references: one from the parent, and one from its copy in `contents`. Any
-    # further reference is the program's.
-    held = [key for key in parts if parts[key].references() > 2 * links[key]]
-    dropped = set(parts).difference(held)
+    dropped = parts.keys() - held
     # The program can also reach all that a held part contains.
-    while held:
-        reached = dropped.intersection(children[held.pop()])
-        dropped -= reached
-        held += reached
+    while held and dropped:
+        items = chain.from_iterable([parts[key].contents for key in held])
+        held = dropped.intersection(map(id, items))
+        dropped -= held
     return dropped
+
+
+def _held_parts(loan: Loan) -> list[Any]:
+    """The outermost parts of a lent value to which anything but their parent refers."""
+    held: list[Any] = []
+    level = [loan.value]
+    while level:
+        # The parent or the loan, the list `level`, and the argument of `getrefcount`.
+        is_held = [count > 3 for count in map(sys.getrefcount, level)]
+        if any(is_held):
+            held += compress(level, is_held)
+            level = list(compress(level, map(not_, is_held)))
+        level = _parts_inside(level)
+    return held
+
+
+def _parts_inside(parts: list[Any]) -> list[Any]:
+    """The parts that are directly inside these parts."""
+    items: list[Any] = []
+    for cls, group in _parts_by_type(parts):
+        if _lister_of(cls) is _field_entries:
+            items += chain.from_iterable(map(dict.values, fields_of_all(cls, group)))
+        else:
+            items += chain.from_iterable(_contents_of_all(cls, group))
+    return list(chain.from_iterable(group for _, group in _parts_by_type(items)))
+
+
+def _parts_by_type(values: list[Any]) -> Iterator[tuple[type, list[Any]]]:
+    """Those of the values that are parts. Handling a type at a time keeps the loops in C."""
+    types = list(map(type, values))
+    for cls in filter(_lister_of, set(types)):
+        yield cls, list(compress(values, map(is_, types, repeat(cls))))
 
 
 def _still_held(values: list[Any]) -> Iterator[Any]:
@@ -246,18 +298,26 @@ def _is_part(value: Any) -> bool:
 
 def _walk_parts(value: Any) -> Iterator[tuple[Any, list[Any]]]:
     """The objects and collections in a value, itself included, each with its contents."""
-    to_visit = [value]
+    level = [value]
     seen: set[int] = set()
-    while to_visit:
-        part = to_visit.pop()
-        part_type: type = type(part)
-        list_contents = _lister_of(part_type)
-        if list_contents is None or id(part) in seen:
-            continue
-        seen.add(id(part))
-        contents = list_contents(part)
-        yield part, contents
-        to_visit += [item for item in contents if type(item) not in SCALARS]
+    while level:
+        items: list[Any] = []
+        for cls, group in _parts_by_type(level):
+            new = {id(part): part for part in group if id(part) not in seen}
+            seen.update(new)
+            contents = _contents_of_all(cls, list(new.values()))
+            yield from zip(new.values(), contents, strict=True)
+            items += chain.from_iterable(contents)
+        level = items
+
+
+def _contents_of_all(cls: type, parts: list[Any]) -> list[list[Any]]:
+    """The contents of each of these parts of one type."""
+    list_contents = _lister_of(cls)
+    assert list_contents is not None
+    if list_contents is _field_entries:
+        return [[*fields, *fields.values()] for fields in fields_of_all(cls, parts)]
+    return list(map(list_contents, parts))
 
 
 def _contents(part: Any) -> list[Any]:
@@ -280,5 +340,8 @@ def _lister_of(value_type: Any) -> Callable[[Any], list[Any]] | None:
         return list
     if value_type is StoredObject:
         return lambda value: [value.fields]
-    family = family_of(value_type)
-    return None if family is None else lambda value: entries_of(family.fields(value))
+    return None if family_of(value_type) is None else _field_entries
+
+
+def _field_entries(value: Any) -> list[Any]:
+    return entries_of(fields_of_all(type(value), [value])[0])

@@ -76,6 +76,9 @@ class EditWatch(Protocol):
     def add(self, value: Any, place: Place) -> None:
         """Watch a value from now on."""
 
+    def add_lent(self, loan: Loan) -> None:
+        """Like `add`, for the value of a loan that is ending."""
+
     def note_inserted(self, value: Any, place: Place) -> None:
         """Note that a change has stored an inserted value, including all edits so far."""
 
@@ -262,10 +265,9 @@ class Recorder:
         if edited is None:  # its entries have changed, so it is assigned again
             self._replace(loan.parent, container, place, loan.stored, loan.value)
         else:
-            stored, _ = edited
-            ops = self.ops_between(place, loan.stored, stored)
-            self.put_patched(container, place, loan.stored, stored, ops)
-            self._note_added(stored, place)
+            ops = self.ops_between(place, loan.stored, edited)
+            self.put_patched(container, place, loan.stored, edited, ops)
+            self._note_added(edited, place)
 
     def _note_added(self, stored: Any, place: Place) -> None:
         """Note the program's new objects for the check in `patch` that no unknown field is dropped.
@@ -295,7 +297,7 @@ class Recorder:
         if watch is not None and not self.is_internal:
             for loan in loans:
                 if loan.was_read:
-                    watch.add(loan.value, loan.place)
+                    watch.add_lent(loan)
                 elif not loan.was_popped:
                     watch.note_inserted(loan.value, loan.place)
         self._loans, self.views = None, {}

@@ -11,12 +11,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from operator import is_
 from typing import Any, Protocol
 
 from headwater.errors import PathItem, UnsupportedValue, format_path
 from headwater.state.values.codec import pack
 from headwater.state.values.conversion import Types, shown_path
+from headwater.state.values.revision import is_edit, revised
 from headwater.state.values.unknown_fields import Origins
 
 Place = tuple[PathItem, ...]
@@ -129,9 +131,9 @@ class Loans:
         loan = self.of(stored)
         if loan is not None:
             if loan.entries is not None:
-                return self._store_lent(loan)[0]
+                return self._convert(loan, self._types.store)[0]
             edited = self.edited(loan)
-            return stored if edited is None else edited[0]
+            return stored if edited is None else edited
         if type(stored) is dict:
             return {key: self.current(item) for key, item in stored.items()}
         if type(stored) is list:
@@ -162,18 +164,21 @@ class Loans:
             return self.edited(loan) is not None
         return not loan.has_same_entries()
 
-    def edited(self, loan: Loan) -> tuple[Any, bytes] | None:
-        """The new stored form of a value and its bytes; None if its copy is up to date."""
-        stored, packed = self._store_lent(loan)
-        if packed == (loan.packed or pack(loan.stored)):
+    def edited(self, loan: Loan) -> Any:
+        """The new stored form of a value; None if its copy is up to date.
+
+        The form of an object shares its unchanged parts with the copy.
+        """
+        old = loan.stored
+        if type(old) is tuple:
+            stored = self._convert(loan, partial(revised, self._types, old))
+            return stored if is_edit(self._types, stored, old, was_loaded=loan.was_loaded) else None
+        # An inserted list or dict is usually of builtins, which are fastest to compare as bytes.
+        stored, packed = self._convert(loan, self._types.store)
+        if packed == (loan.packed or pack(old)):
             return None
-        if loan.was_loaded:
-            # If its class has changed, even an unedited object packs to other bytes than the stored
-            # ones. Merely reading it must not rewrite it.
-            _, packed_unedited = self._types.store(self._types.load(loan.stored))
-            if packed == packed_unedited:
-                return None
-        return stored, packed
+        is_unedited = loan.was_loaded and not is_edit(self._types, stored, old, was_loaded=True)
+        return None if is_unedited else stored
 
     def store(self, value: Any, place: Place) -> tuple[Any, bytes]:
         """`Types.store` for a value that goes into this draft."""
@@ -183,8 +188,8 @@ class Loans:
         finally:
             self.is_storing = was_storing
 
-    def _store_lent(self, loan: Loan) -> tuple[Any, bytes]:
-        """The stored form and the bytes of a lent value, with its edits so far."""
+    def _convert[T](self, loan: Loan, convert: Callable[[Any, Place, Origins], T]) -> T:
+        """Call `Types.store`, or a function like it, for a lent value with its edits so far."""
         # A view inside the value can lead back here, as after `state.data["x"] = state.data`.
         if id(loan) in self._being_stored:
             where = shown_path(loan.place)
@@ -194,9 +199,11 @@ class Loans:
                 where,
             )
         self._being_stored.add(id(loan))
+        was_storing, self.is_storing = self.is_storing, True
         try:
-            return self.store(loan.value, loan.place)
+            return convert(loan.value, loan.place, self._origins)
         finally:
+            self.is_storing = was_storing
             self._being_stored.discard(id(loan))
 
 

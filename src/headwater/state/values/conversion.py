@@ -31,6 +31,7 @@ from headwater.errors import (
     format_path,
 )
 from headwater.state.values import objects, tags
+from headwater.state.values.class_plans import builder_of
 from headwater.state.values.codec import MAX_DEPTH, SCALARS, TOO_DEEP, copy_and_pack, pack, unpack
 from headwater.state.values.equivalents import as_builtin, in_known_zone
 from headwater.state.values.objects import (
@@ -44,6 +45,7 @@ from headwater.state.values.repeats import check_repeats
 from headwater.state.values.scalars import RecordedZone, Refused
 from headwater.state.values.size_limit import Oversized, ValueMeasure, note_place
 from headwater.state.values.sizes import FIXED_SIZE, flat_size, measure_text, room_after
+from headwater.state.values.tags import ATOMS
 from headwater.state.values.unknown_fields import (
     OUTDATED_CLASSES,
     ObjectForm,
@@ -336,17 +338,22 @@ class Types:
         if stored_type not in tags.CONTAINERS:
             return stored
         if stored_type is dict:
-            # ASCII keys and scalars need no loading. Both tests are inlined for speed.
+            # ASCII keys and atoms need no loading. Both tests are inlined for speed.
             return {
                 key if type(key) is not str or key.isascii() else self.load_key(key): (
-                    item if type(item) in SCALARS else self.load(item)
+                    item if type(item) in ATOMS else self.load(item)
                 )
                 for key, item in stored.items()
             }
-        if stored_type is tuple and tags.is_tagged(stored):
-            with suppress(*_MALFORMED):
-                return self._load_tagged(*stored)
-        if SCALARS.issuperset(map(type, stored)):
+        if stored_type is tuple and stored:
+            try:
+                if stored[0] == tags.OBJECT:
+                    return self._load_object(stored)
+                if tags.is_tag(stored[0]):
+                    return self._load_tagged(*stored)
+            except _MALFORMED:
+                pass
+        if ATOMS.issuperset(map(type, stored)):
             return stored_type(stored)
         try:
             return stored_type(map(self.load, stored))
@@ -367,11 +374,6 @@ class Types:
         return key
 
     def _load_tagged(self, tag: str, *parts: Any) -> Any:
-        if tag == tags.OBJECT:
-            value = self._load_object(*parts)
-            if self._is_strict and type(value) is StoredObject:
-                raise CodeMismatch(value.problem or f"the class {value.type_name} is not named")
-            return value
         if tag == tags.LITERAL:
             return tuple(map(self.load, parts))
         if tag == tags.TIMEDELTA:
@@ -383,33 +385,58 @@ class Types:
             return part.decode(errors="surrogatepass")
         raise ValueError("unknown tag")
 
-    def _load_object(self, name: str, flat: Any, unset: Any, as_json: Any) -> Any:
-        """Rebuild an object from its stored parts. ``flat`` alternates names and values."""
-        cls = self.class_for(name)
+    def _load_object(self, form: ObjectForm) -> Any:
+        """Rebuild an object from its stored form."""
+        _, name, flat, unset, as_json = form  # `flat` alternates names and values
+        cls = self._classes.get(name) or self.class_for(name)
         if cls is None and self._accepts_subclasses:
             self._add_subclass(name)  # before loading the fields, since this names their classes
             cls = self.class_for(name)
+        names, unset = flat[::2], tuple(unset)
+        build = None if as_json else builder_of(cls, names, unset)
+        if build is None or len(flat) % 2:
+            return self._load_irregular(cls, form)
+        fields = {}
+        items = iter(flat)
+        for key in items:
+            item = next(items)
+            fields[key] = item if type(item) in ATOMS else self.load(item)
+        try:
+            value = build(fields)
+        except Exception as error:  # noqa: BLE001 - an enum may have lost the member
+            return self._unbuilt(StoredObject(name, fields, unset), error)
+        if cls in OUTDATED_CLASSES:  # see `_load_irregular`
+            note_read(value, form, ())
+        return value
+
+    def _unbuilt(self, stored: StoredObject, error: Exception | None = None) -> StoredObject:
+        """What `load` returns for an object whose class is not named, or has raised ``error``."""
+        if isinstance(error, MemoryError | RecursionError):
+            raise error
+        name = stored.type_name
+        if error is not None:
+            problem = f"the stored {name} does not fit its class ({error}); migrate the state"
+            stored = replace(stored, problem=problem)
+        if self._is_strict:
+            raise CodeMismatch(stored.problem or f"the class {name} is not named")
+        return stored
+
+    def _load_irregular(self, cls: type | None, form: ObjectForm) -> Any:
+        """Rebuild an object for which there is no `builder_of` its class."""
+        _, name, flat, unset, as_json = form
         fields = self.load(dict(zip(flat[::2], flat[1::2], strict=True)))
         stored = StoredObject(name, fields, tuple(unset), tuple(as_json))
-        if cls is None:
-            return stored
-        family = family_of(cls)
-        if family is None:
-            return stored
+        if cls is None or (family := family_of(cls)) is None:
+            return self._unbuilt(stored)
         try:
             value = family.build(cls, stored)
-        except MemoryError, RecursionError:
-            raise
         except Exception as error:  # noqa: BLE001 - defaults and hooks are the application's code
-            problem = f"the stored {name} does not fit its class ({error}); migrate the state"
-            return replace(stored, problem=problem)
+            return self._unbuilt(stored, error)
         # A class is outdated once any of its objects was read with an unknown field. Its other
         # objects are then noted too. Otherwise, one that is edited and stored again would count as
         # new, and `drafts/dropped_fields.py` could refuse the change.
         if cls in OUTDATED_CLASSES or not fields.keys() <= objects.declared_fields(cls):
-            _note_unknown_fields(
-                value, (tags.OBJECT, name, flat, unset, as_json), family.fields(value)
-            )
+            _note_unknown_fields(value, form, family.fields(value))
         return value
 
 

@@ -93,11 +93,11 @@ class ClassFamily(NamedTuple):
 def family_of(cls: type) -> ClassFamily | None:
     """The family of a class; None if its objects cannot be stored as objects."""
     if issubclass(cls, Enum):
-        return _ENUMS
+        return ENUMS
     if issubclass(cls, msgspec.Struct):
-        return _STRUCTS
+        return STRUCTS
     if dataclasses.is_dataclass(cls):
-        return _DATACLASSES
+        return DATACLASSES
     if issubclass(cls, tuple) and hasattr(cls, "_field_defaults"):
         return _NAMED_TUPLES
     # Pydantic is optional, and an application that has models has imported it already.
@@ -174,17 +174,23 @@ def _model_annotations(cls: Any) -> list[Any]:
 
 @lru_cache(4096)
 def declared_fields(cls: Any) -> frozenset[str]:
-    """The names of the fields that a storable class declares."""
+    """The `field_names` as a set."""
+    return frozenset(field_names(cls))
+
+
+@lru_cache(4096)
+def field_names(cls: Any) -> tuple[str, ...]:
+    """The names of the fields that a storable class declares, in their order."""
     family = family_of(cls)
     if family is MODELS:
-        return frozenset(cls.model_fields)
-    if family is _DATACLASSES:
-        return frozenset(field.name for field in dataclasses.fields(cls))
-    if family is _STRUCTS:
-        return frozenset(cls.__struct_fields__)
+        return tuple(cls.model_fields)
+    if family is DATACLASSES:
+        return tuple(field.name for field in dataclasses.fields(cls))
+    if family is STRUCTS:
+        return tuple(cls.__struct_fields__)
     if family is _NAMED_TUPLES:
-        return frozenset(cls._fields)
-    return frozenset(["value"])  # an enum
+        return tuple(cls._fields)
+    return ("value",)  # an enum
 
 
 def takes_extra_fields(cls: Any) -> bool:
@@ -197,7 +203,7 @@ def _attributes(value: Any, private_prefix: str) -> Fields:
 
     They include the fields that another version of the class has stored, so a rewrite keeps those.
     """
-    cached = _cached_properties(value.__class__)
+    cached = cached_properties(value.__class__)
     return {
         name: item
         for name, item in getattr(value, "__dict__", {}).items()
@@ -206,7 +212,8 @@ def _attributes(value: Any, private_prefix: str) -> Fields:
 
 
 @lru_cache(4096)
-def _cached_properties(cls: type) -> frozenset[str]:
+def cached_properties(cls: type) -> frozenset[str]:
+    """The names under which a class caches values in its objects."""
     members = chain.from_iterable(vars(base).items() for base in cls.__mro__)
     return frozenset(name for name, member in members if isinstance(member, cached_property))
 
@@ -223,7 +230,7 @@ def _missing_field_error(name: str) -> ValueError:
 def _dataclass_fields(value: Any) -> Fields:
     if isinstance(value, dict | list | set) and value:
         raise Refused("a dataclass that is also a container would lose its items; use a field")
-    names = [field.name for field in dataclasses.fields(value)]
+    names = field_names(value.__class__)
     declared = {name: getattr(value, name) for name in names if hasattr(value, name)}
     return declared | _attributes(value, "__")
 
@@ -274,8 +281,13 @@ def _model_fields(value: Any) -> Fields:
 
 def unset_fields(model: Any) -> tuple[str, ...]:
     """The fields of a Pydantic model that were not given; SDKs do not send them."""
-    given = model.model_fields_set
-    return tuple(name for name in type(model).model_fields if name not in given)
+    return unset_names(type(model), frozenset(model.model_fields_set))
+
+
+@lru_cache(4096)
+def unset_names(cls: Any, given: frozenset[str]) -> tuple[str, ...]:
+    """The `unset_fields` of a model whose ``model_fields_set`` is ``given``."""
+    return tuple(name for name in field_names(cls) if name not in given)
 
 
 def _build_model(cls: Any, stored: StoredObject) -> Any:
@@ -345,9 +357,9 @@ def _adapter(cls: Any, name: str) -> Any:
 
 
 MODELS = ClassFamily(_model_fields, _build_model)
-_DATACLASSES = ClassFamily(_dataclass_fields, _build_dataclass)
-_STRUCTS = ClassFamily(_struct_fields, _build_struct)
+DATACLASSES = ClassFamily(_dataclass_fields, _build_dataclass)
+STRUCTS = ClassFamily(_struct_fields, _build_struct)
 _NAMED_TUPLES = ClassFamily(lambda value: value._asdict(), _build_named_tuple)
-_ENUMS = ClassFamily(
+ENUMS = ClassFamily(
     lambda member: {"value": member.value}, lambda cls, stored: cls(stored.fields["value"])
 )

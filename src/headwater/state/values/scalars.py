@@ -6,8 +6,9 @@ extension codes and payloads are listed in `headwater.state.values.codec`.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
-from datetime import date, datetime, timedelta, timezone, tzinfo
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from decimal import Context, Decimal
 from typing import Any
 from uuid import UUID
@@ -24,6 +25,11 @@ _MICROSECOND = timedelta(microseconds=1)
 _ZERO = timedelta(0)
 # str(Decimal) follows the thread's context (capitals); the bytes must not.
 _DECIMAL_TEXT = Context(capitals=1).to_sci_string
+_match_naive_or_utc = re.compile(
+    rb"\x93\xba(\d{4}-\d\d-\d\dT(?:[01]\d|2[0-3]):\d\d:\d\d\.\d{6})\x00(?:\xc0|(\x00))"
+).fullmatch
+"""The payload of the usual datetime: ``[text, 0, nil]`` or ``[text, 0, 0]``."""
+_decode_uuid = msgspec.msgpack.Decoder(UUID).decode
 
 
 class Refused(Exception):
@@ -88,6 +94,8 @@ def check_text(text: str) -> str:
 
 
 def _pack_zone(value: datetime, zone: tzinfo) -> Any:
+    if zone is UTC:
+        return 0
     zone_type = type(zone)
     if zone_type is timezone:
         # Only this tells whether the zone was given a name; `tzname` would make one up.
@@ -105,12 +113,15 @@ def _pack_zone(value: datetime, zone: tzinfo) -> Any:
 
 def _pack_datetime(value: datetime) -> Ext:
     zone = None if value.tzinfo is None else _pack_zone(value, value.tzinfo)
-    text = value.replace(tzinfo=None).isoformat(timespec="microseconds")
+    text = value.isoformat("T", "microseconds")[:26]  # without the offset
     return Ext(DATETIME, _encode([text, value.fold, zone]))
 
 
 def unpack_element_datetime(data: bytes) -> datetime:
     """Unpack a datetime for a set. An IANA zone stays a `RecordedZone`, even if it is installed."""
+    if usual := _match_naive_or_utc(data):  # this takes a third of the time
+        text, is_utc = usual.groups()
+        return datetime.fromisoformat(text.decode() + "Z" if is_utc else text.decode())
     text, fold, zone = _decode(data)
     value = datetime.fromisoformat(text)
     # `fromisoformat` accepts more forms with each release of Python. But all readers must agree on
@@ -153,6 +164,12 @@ def in_installed_zone(value: datetime) -> datetime:
     return installed if installed.utcoffset() == recorded.offset else value
 
 
+def _unpack_uuid(data: bytes) -> UUID:
+    if len(data) != 16:
+        raise ValueError("not the bytes of a UUID")
+    return _decode_uuid(b"\xc4\x10" + data)  # as `bin 8`; the constructor is five times slower
+
+
 def _unpack_date(data: bytes) -> date:
     text = data.decode("ascii")
     value = date.fromisoformat(text)
@@ -188,6 +205,6 @@ UNPACKERS: dict[int, Callable[[bytes], Any]] = {
     BIG_INT: lambda data: int.from_bytes(data, "big", signed=True),
     DATETIME: _unpack_datetime,
     DATE: _unpack_date,
-    UUID_: lambda data: UUID(bytes=data),
+    UUID_: _unpack_uuid,
     DECIMAL: _unpack_decimal,
 }

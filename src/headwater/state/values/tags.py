@@ -22,8 +22,10 @@ key ``PACKED_KEY + hexadecimal``                 any other key, packed; also tex
 
 from __future__ import annotations
 
-from datetime import date
+from datetime import date, datetime
+from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 from headwater.state.values.codec import SCALARS
 
@@ -42,6 +44,8 @@ PACKED_KEY = MARK + "key:"
 DAY = date(2000, 1, 1)
 """The date with which a time is stored."""
 CONTAINERS = frozenset({dict, list, tuple, set, frozenset})
+ATOMS = SCALARS | {datetime, date, UUID, Decimal}
+"""The other types of stored forms. They are immutable, and are loaded as they are."""
 
 
 def is_tagged(value: tuple[Any, ...]) -> bool:
@@ -65,6 +69,6 @@ def has_tags(stored: Any) -> bool:
         stored = stored.values()
     elif stored_type is tuple and is_tagged(stored):
         return True
-    if SCALARS.issuperset(map(type, stored)):  # saves a call for each item
+    if ATOMS.issuperset(map(type, stored)):  # saves a call for each item
         return False
     return any(map(has_tags, stored))

@@ -65,12 +65,13 @@ def note_read(value: object, origin: ObjectForm, hidden: Collection[str]) -> Non
     _read.add(_ReadObject(value, origin, hidden))
 
 
-def is_noted(value: object) -> bool:
-    """Whether this module has a reference to an object.
+def noted_ids() -> Collection[int]:
+    """The ids of the objects that may have unknown fields which they do not hold themselves.
 
-    A caller that counts references, to learn if the program still holds the object, deducts it.
+    This module has a reference to each. A caller that counts references, to learn if the program
+    still holds an object, deducts it.
     """
-    return id(value) in _read.by_id
+    return _read.by_id
 
 
 def with_hidden_fields(value: object, stored: ObjectForm, origins: Origins | None) -> ObjectForm:
