@@ -80,7 +80,9 @@ def _model_builder(cls: Any, given: set[str]) -> Builder | None:
     def setter(name: str) -> Any:
         """Calling a slot's descriptor takes half the time of ``object.__setattr__``."""
         slot = getattr_static(cls, name, None)
-        return slot.__set__ if isdatadescriptor(slot) else lambda value, item: _set(value, name, item)
+        return (
+            slot.__set__ if isdatadescriptor(slot) else lambda value, item: _set(value, name, item)
+        )
 
     set_fields, set_given = setter("__dict__"), setter("__pydantic_fields_set__")
     set_extra, set_private = setter("__pydantic_extra__"), setter("__pydantic_private__")

@@ -69,7 +69,11 @@ def is_plain_object(types: Types, cls: type, values: Column) -> bool:
 def _changed(types: Types, cls: type, values: Column, forms: Column) -> Iterable[int]:
     """`changed_indexes` for values of one type."""
     form_type = cls if cls in tags.CONTAINERS or cls in _EXACTLY_EQUAL else tuple
-    if others := _of_other_type(forms, form_type):
+    others = _of_other_type(forms, form_type)
+    if not others and cls in tags.CONTAINERS:
+        # This also bounds the work by the size of the forms, however large the values have become.
+        others = set(_where(map(ne, map(len, values), map(len, forms))))
+    if others:
         return _with_rest(others, types, cls, values, forms)
     if cls in _EXACTLY_EQUAL:
         return _where(map(ne, values, forms))
@@ -96,14 +100,17 @@ def _changed_objects(types: Types, cls: type, values: Column, forms: Column) -> 
         fields = fields_of_all(cls, values)
     except Refused:
         return range(len(values))
+    flats = list(map(_flat_of, forms))
+    items = list(map(_items_of, flats))
+    if others := set(_where(map(ne, map(len, fields), map(len, items)))):
+        return _with_rest(others, types, cls, values, forms)
     unset: Iterable[tuple[str, ...]] = repeat(())
     if objects.family_of(cls) is objects.MODELS:
         unset = map(objects.unset_names, repeat(cls), map(frozenset, map(_given_of, values)))
-    flats = list(map(_flat_of, forms))
     return {
         *_where(map(_as_json_of, forms)),
         *_where(map(ne, unset, map(_unset_of, forms))),
-        *_changed_entries(types, fields, map(_names_of, flats), list(map(_items_of, flats))),
+        *_changed_entries(types, fields, map(_names_of, flats), items),
     }
 
 
@@ -118,17 +125,11 @@ def _changed_entries(
 
 
 def _changed_items(types: Types, collections: Column, forms: Column) -> set[int]:
-    """The indexes of the collections whose items do not have these forms, in this order."""
-    lengths = list(map(len, collections))
-    changed = set(_where(map(ne, lengths, map(len, forms))))
-    if changed:  # their items would shift those of the others
-        collections, forms = list(collections), list(forms)
-        for index in changed:
-            collections[index], forms[index], lengths[index] = (), (), 0
+    """The indexes of the collections whose items do not have these forms, which are as many."""
     items, item_forms = list(chain.from_iterable(collections)), list(chain.from_iterable(forms))
-    if changed_items := changed_indexes(types, items, item_forms):
-        changed.update(map(bisect_right, repeat(list(accumulate(lengths))), changed_items))
-    return changed
+    changed = changed_indexes(types, items, item_forms)
+    ends = list(accumulate(map(len, forms))) if changed else []
+    return {bisect_right(ends, index) for index in changed}
 
 
 def _with_rest(

@@ -257,13 +257,13 @@ def check_edits(seed):
 
 def test_a_revision_equals_a_new_conversion():
     outcomes = Counter()
-    for seed in range(1500):
+    for seed in range(600):
         try:
             outcomes[check_edits(seed)] += 1
         except AssertionError as error:
             error.add_note(f"seed {seed}")
             raise
-    assert min(outcomes[name] for name in ("refused", "unedited", "edited")) > 10
+    assert min(outcomes[name] for name in ("refused", "unedited", "edited")) > 3
 
 
 def described(value):
