@@ -53,7 +53,7 @@ def is_edit(types: Types, new: Any, old: Any, *, was_loaded: bool) -> bool:
     if type(new) is list and type(old) is list and len(new) != len(old):
         return True
     if (items := _paired_items(types, new, old)) is not None:
-        pairs = compress(zip(*items, strict=True), map(is_not, *items))
+        pairs = compress(zip(*items, strict=True), map(is_not, *items, strict=True))
         return any(is_edit(types, *pair, was_loaded=was_loaded) for pair in pairs)
     packed = pack(new)
     if packed == pack(old):

@@ -35,7 +35,7 @@ def changed_indexes(types: Types, values: Column, forms: Column) -> set[int]:
 
     The surplus items of the longer sequence are ignored.
     """
-    indexes = list(_where(map(is_not, values, forms)))
+    indexes = list(_where(map(is_not, values, forms, strict=False)))
     if not indexes:
         return set()
     values, forms = _pick(values, indexes), _pick(forms, indexes)
@@ -72,11 +72,11 @@ def _changed(types: Types, cls: type, values: Column, forms: Column) -> Iterable
     others = _of_other_type(forms, form_type)
     if not others and cls in tags.CONTAINERS:
         # This also bounds the work by the size of the forms, however large the values have become.
-        others = set(_where(map(ne, map(len, values), map(len, forms))))
+        others = _unequal(map(len, values), map(len, forms))
     if others:
         return _with_rest(others, types, cls, values, forms)
     if cls in _EXACTLY_EQUAL:
-        return _where(map(ne, values, forms))
+        return _unequal(values, forms)
     if cls is list:
         return _changed_items(types, values, forms)
     if cls is tuple:
@@ -84,7 +84,7 @@ def _changed(types: Types, cls: type, values: Column, forms: Column) -> Iterable
     if cls is dict:
         return _changed_entries(types, values, map(tuple, forms), list(map(dict.values, forms)))
     if cls is set or cls is frozenset:
-        return _where(map(ne, map(_identities, values), map(_identities, forms)))
+        return _unequal(map(_identities, values), map(_identities, forms))
     if is_plain_object(types, cls, values):
         return _changed_objects(types, cls, values, forms)
     return range(len(values))
@@ -92,8 +92,8 @@ def _changed(types: Types, cls: type, values: Column, forms: Column) -> Iterable
 
 def _changed_objects(types: Types, cls: type, values: Column, forms: Column) -> Iterable[int]:
     head = tags.OBJECT, objects.name_of(cls)
-    others = set(_where(map(ne, map(_head_of, forms), repeat(head))))
-    others = others or set(_where(map(ne, map(len, forms), repeat(5))))
+    others = _unequal(map(_head_of, forms), repeat(head))
+    others = others or _unequal(map(len, forms), repeat(5))
     if others := others or _of_other_type(map(_flat_of, forms), tuple):
         return _with_rest(others, types, cls, values, forms)
     try:
@@ -102,14 +102,14 @@ def _changed_objects(types: Types, cls: type, values: Column, forms: Column) -> 
         return range(len(values))
     flats = list(map(_flat_of, forms))
     items = list(map(_items_of, flats))
-    if others := set(_where(map(ne, map(len, fields), map(len, items)))):
+    if others := _unequal(map(len, fields), map(len, items)):
         return _with_rest(others, types, cls, values, forms)
     unset: Iterable[tuple[str, ...]] = repeat(())
     if objects.family_of(cls) is objects.MODELS:
         unset = map(objects.unset_names, repeat(cls), map(frozenset, map(_given_of, values)))
     return {
         *_where(map(_as_json_of, forms)),
-        *_where(map(ne, unset, map(_unset_of, forms))),
+        *_unequal(unset, map(_unset_of, forms)),
         *_changed_entries(types, fields, map(_names_of, flats), items),
     }
 
@@ -121,7 +121,7 @@ def _changed_entries(
     if not has_plain_keys(maps):
         return range(len(maps))
     changed = _changed_items(types, list(map(dict.values, maps)), forms)
-    return changed.union(_where(map(ne, map(tuple, maps), keys)))
+    return changed | _unequal(map(tuple, maps), keys)
 
 
 def _changed_items(types: Types, collections: Column, forms: Column) -> set[int]:
@@ -139,6 +139,10 @@ def _with_rest(
     rest = [index for index in range(len(values)) if index not in changed]
     found = _changed(types, cls, _pick(values, rest), _pick(forms, rest))
     return changed.union(_pick(rest, found))
+
+
+def _unequal(one: Iterable[Any], other: Iterable[Any]) -> set[int]:
+    return set(_where(map(ne, one, other, strict=False)))
 
 
 def _of_other_type(forms: Iterable[Any], cls: type) -> set[int]:

@@ -101,7 +101,7 @@ class Slotted:
 
 
 class _Boxed:
-    """A descriptor that converts what it is given, so a loaded object differs from the stored one."""
+    """A descriptor that converts its value, so a loaded object differs from the stored one."""
 
     def __get__(self, value, owner):
         return None if value is None else vars(value)["more"]
@@ -150,10 +150,8 @@ def some_value(rng, depth):
     items = [some_value(rng, depth - 1) for _ in range(rng.randrange(4))]
     more = items[0] if items else None
     match rng.randrange(12):
-        case 0 | 1:
-            return items
-        case 2:
-            return tuple(items)
+        case 0 | 1 | 2:
+            return rng.choice([list, list, tuple])(items)
         case 3:
             return {rng.choice(KEYS): item for item in items}
         case 4:

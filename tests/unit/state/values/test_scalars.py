@@ -29,7 +29,9 @@ def read(data):
 def test_a_datetime_is_read_and_refused_as_without_the_shortcut(monkeypatch):
     rng, samples = random.Random(121), []
     for _ in range(300):
-        naive = datetime.min + timedelta(rng.randrange(1, 3_000_000), rng.randrange(86_400))
+        naive = datetime.fromordinal(1) + timedelta(
+            rng.randrange(1, 3_000_000), rng.randrange(86_400)
+        )
         naive = naive.replace(microsecond=rng.choice([0, 120_000]), fold=rng.randrange(2))
         zone, packed_zone = rng.choice(ZONES)
         payload = pack([naive.isoformat(timespec="microseconds"), naive.fold, packed_zone])
