@@ -31,7 +31,7 @@ def fields_of_all(cls: Any, values: Sequence[Any]) -> list[Fields]:
     family = family_of(cls)
     assert family is not None
     if keeps_fields_in_dict(cls):
-        attributes = list(map(vars, values))
+        attributes: list[Any] = list(map(vars, values))
         are_declared = countOf(map(tuple, attributes), field_names(cls)) == len(values)
         if are_declared and not (family is objects.MODELS and any(map(_extra_of, values))):
             return attributes
@@ -79,9 +79,9 @@ def _model_builder(cls: Any, given: set[str]) -> Builder | None:
 
     def setter(name: str) -> Any:
         """Calling a slot's descriptor takes half the time of ``object.__setattr__``."""
-        slot = getattr_static(cls, name, None)
+        slot: Any = getattr_static(cls, name, None)
         return (
-            slot.__set__ if isdatadescriptor(slot) else lambda value, item: _set(value, name, item)
+            slot.__set__ if hasattr(slot, "__set__") else lambda value, item: _set(value, name, item)
         )
 
     set_fields, set_given = setter("__dict__"), setter("__pydantic_fields_set__")

@@ -281,7 +281,8 @@ def _model_fields(value: Any) -> Fields:
 
 def unset_fields(model: Any) -> tuple[str, ...]:
     """The fields of a Pydantic model that were not given; SDKs do not send them."""
-    return unset_names(type(model), frozenset(model.model_fields_set))
+    cls: type = type(model)
+    return unset_names(cls, frozenset(model.model_fields_set))
 
 
 @lru_cache(4096)

@@ -127,7 +127,7 @@ class _Reviser:
         _, old_name, old_flat, old_unset, _ = old
         flat = list(old_flat)
         flat[1::2] = map(self.revise, list(fields.values()), old_flat[1::2], repeat(level + 2))
-        cls = type(value)
+        cls: type = type(value)
         name = objects.name_of(cls)
         unset = objects.unset_fields(value) if objects.family_of(cls) is objects.MODELS else ()
         if (name, unset) == (old_name, old_unset) and _are_same(flat, old_flat):
@@ -190,7 +190,8 @@ def _sources(values: list[Any], places: list[int], spare: dict[int, Any]) -> lis
             if parts := _immutable_parts(form[2][1::2] if _is_object(form) else form):
                 by_parts.setdefault(parts, []).append(index)
         for place, value in zip(places, values, strict=True):
-            family = objects.family_of(type(value))
+            cls: type = type(value)
+            family = objects.family_of(cls)
             if indexes := by_parts.get(_immutable_parts(family.fields(value) if family else value)):
                 moved[place] = spare.pop(indexes.pop())
     return [moved[place] if place in moved else spare.get(place, _NEW) for place in places]
