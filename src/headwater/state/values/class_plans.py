@@ -81,7 +81,9 @@ def _model_builder(cls: Any, given: set[str]) -> Builder | None:
         """Calling a slot's descriptor takes half the time of ``object.__setattr__``."""
         slot: Any = getattr_static(cls, name, None)
         return (
-            slot.__set__ if hasattr(slot, "__set__") else lambda value, item: _set(value, name, item)
+            slot.__set__
+            if hasattr(slot, "__set__")
+            else lambda value, item: _set(value, name, item)
         )
 
     set_fields, set_given = setter("__dict__"), setter("__pydantic_fields_set__")

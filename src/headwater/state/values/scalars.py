@@ -113,8 +113,19 @@ def _pack_zone(value: datetime, zone: tzinfo) -> Any:
 
 def _pack_datetime(value: datetime) -> Ext:
     zone = None if value.tzinfo is None else _pack_zone(value, value.tzinfo)
-    text = value.isoformat("T", "microseconds")[:26]  # without the offset
-    return Ext(DATETIME, _encode([text, value.fold, zone]))
+    return Ext(DATETIME, _encode([_datetime_text(value), value.fold, zone]))
+
+
+def _datetime_text(value: datetime) -> str:
+    """The ISO text with microseconds, and without the offset."""
+    if value.tzinfo is None or value.tzinfo is UTC:
+        # msgspec is ten times as fast as `isoformat`, but leaves out a fraction of zero.
+        text: str = msgspec.to_builtins(value).removesuffix("Z")
+        if len(text) == 26:
+            return text
+        if len(text) == 19:
+            return text + ".000000"
+    return value.replace(tzinfo=None).isoformat(timespec="microseconds")
 
 
 def unpack_element_datetime(data: bytes) -> datetime:

@@ -32,7 +32,7 @@ def test_a_datetime_is_read_and_refused_as_without_the_shortcut(monkeypatch):
         naive = datetime.fromordinal(1) + timedelta(
             rng.randrange(1, 3_000_000), rng.randrange(86_400)
         )
-        naive = naive.replace(microsecond=rng.choice([0, 120_000]), fold=rng.randrange(2))
+        naive = naive.replace(microsecond=rng.choice([0, 7, 120_000]), fold=rng.randrange(2))
         zone, packed_zone = rng.choice(ZONES)
         payload = pack([naive.isoformat(timespec="microseconds"), naive.fold, packed_zone])
         assert pack(naive.replace(tzinfo=zone)) == extension(scalars.DATETIME, payload)
