@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import cached_property, partial
+from operator import is_
 from typing import Any
 
 from headwater.errors import CodeMismatch, ConfigError
@@ -14,6 +15,7 @@ from headwater.producer.effects.call_inputs import digest_of
 from headwater.state.diff import is_unchanged
 from headwater.state.drafts.draft import StateView
 from headwater.state.drafts.dropped_fields import check_replacement
+from headwater.state.drafts.loans import Place
 from headwater.state.runtime.journal import (
     APPENDED,
     DATA_BEFORE,
@@ -23,6 +25,8 @@ from headwater.state.runtime.journal import (
     data_at_start,
 )
 from headwater.state.values.conversion import Stored
+from headwater.state.values.revision import revised
+from headwater.state.values.tags import CONTAINERS
 from headwater.state.values.unknown_fields import OUTDATED_CLASSES, Origins
 
 
@@ -89,7 +93,8 @@ class TurnCopies:
 
     def publish(self, values: dict[str, Any]) -> None:
         """See ``ctx.publish``."""
-        stored, data = self._stored_data(values), self._control.document["data"]
+        stored, _ = self._control.types.store(_unreserved(values), ("data",), self._origins)
+        data = self._control.document["data"]
         copy = self.data  # reading it finds the unknown fields
         self._check_published(stored)
         copy.update(values)
@@ -120,28 +125,35 @@ class TurnCopies:
         """Add the copies to the turn's last change."""
         types, old, new = self._control.types, [], []
         if self.has_messages:
-            messages = types.store(list(self.messages), ("messages",), self._origins)[0]
+            messages = list(self._revised("messages", list(self.messages)))
             old.append(self._control.document["messages"])
             new.append(messages)
             self._journal.edit(partial(_put_messages, messages))
         if "data" in vars(self):
-            self._published, data = {}, self._stored_data(dict(self.data))
+            self._published, data = {}, dict(self._revised("data", _unreserved(dict(self.data))))
             old.append(self._old_data())
             new.append(data)
             self._journal.edit(partial(_put_data, data))
         check_replacement(old, new, self._origins, types)
 
-    def _stored_data(self, data: dict[Any, Any]) -> Any:
-        if reserved := {QUESTIONS, STREAM} & data.keys():
-            raise ConfigError(f"ctx.data[{min(reserved)!r}] is reserved; use another key")
-        return self._control.types.store(data, ("data",), self._origins)[0]
+    def _revised(self, field: str, value: Any) -> Any:
+        """The stored form of a field's copy. Its unchanged parts are those of the document."""
+        stored = self._control.document[field]
+        return revised(self._control.types, stored, value, (field,), self._origins)
+
+
+def _unreserved(data: dict[Any, Any]) -> dict[Any, Any]:
+    if reserved := {QUESTIONS, STREAM} & data.keys():
+        raise ConfigError(f"ctx.data[{min(reserved)!r}] is reserved; use another key")
+    return data
 
 
 def _put_messages(new: list[Any], _: object, state: StateView) -> None:
     state.tool_contexts[JOURNAL].get(NOTES, {}).pop(APPENDED, None)  # a clean-up keeps its notes
-    old = state._recorder.document["messages"]
-    if not is_unchanged(old, new[: len(old)]):
-        state.messages = Stored(new)
+    document = state._recorder.document
+    old = document["messages"]
+    if len(new) < len(old) or not all(map(is_, old, new, strict=False)):
+        _put_revised(state, document, ("messages",), new)
     elif len(new) > len(old):
         state.messages.extend(map(Stored, new[len(old) :]))
 
@@ -150,7 +162,18 @@ def _put_data(new: dict[str, Any], _: object, state: StateView) -> None:
     old, load_key = state._recorder.document["data"], state._recorder.types.load_key
     for key in [each for each in old if each not in new]:
         del state.data[load_key(key)]
-    _update_data(new, state)
+    for key, value in new.items():
+        if key in old and type(value) in CONTAINERS:
+            _put_revised(state, old, ("data", key), value)
+        else:
+            _update_data({key: value}, state)
+
+
+def _put_revised(state: StateView, container: Any, place: Place, new: Any) -> None:
+    """Replace a part of the document. An assignment would copy ``new``, and then compare it all."""
+    recorder, old = state._recorder, container[place[-1]]
+    if ops := recorder.ops_between(place, old, new):
+        recorder.put_patched(container, place, old, new, ops)
 
 
 def _update_data(new: dict[str, Any], state: StateView) -> None:

@@ -16,6 +16,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, PrivateAttr, RootModel, field_validator
 
+import headwater
 from headwater.errors import ChangeRejected, TooLarge, UnsupportedValue
 from headwater.producer.sessions import edit_watch
 from headwater.state.values import conversion, objects, tags, unknown_fields
@@ -284,7 +285,7 @@ def test_a_plan_builds_and_lists_what_the_family_does(monkeypatch):
             assert repr(fields_of_all(type(part), [part])) == repr([family.fields(part)])
 
 
-def memory(count=300):
+def memory(count=100):
     return Memory(notes=[Note(Text=f"note {n}", more=[NOON, Color.RED]) for n in range(count)])
 
 
@@ -308,16 +309,17 @@ def calls(monkeypatch):
     return counts
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda notes: None,
-        lambda notes: setattr(notes[150], "seen", 1),
-        lambda notes: notes[150].more.append(1),
-        lambda notes: (notes.pop(0), notes.append(Note())),
-        lambda notes: notes.reverse(),
-    ],
-)
+CHANGES = [
+    lambda notes: None,
+    lambda notes: setattr(notes[50], "seen", 1),
+    lambda notes: notes[50].more.append(1),
+    lambda notes: notes.append(Note()),
+    lambda notes: (notes.pop(0), notes.append(Note())),
+    lambda notes: notes.reverse(),
+]
+
+
+@pytest.mark.parametrize("change", CHANGES)
 def test_a_change_converts_only_what_it_edits(calls, change):
     expected = memory()
     change(expected.notes)
@@ -332,6 +334,29 @@ def test_a_change_converts_only_what_it_edits(calls, change):
         after = agent._document["data"]["memory"][2][1]
         assert len(set(map(id, after)) - set(map(id, before))) <= 1
         assert harness.state("a").data["memory"] == expected
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_turn_converts_only_what_it_edits(calls, change):
+    @headwater.function(types=CLASSES)
+    def chat(ctx, task):
+        if not ctx.messages:
+            ctx.messages, ctx.data["memory"] = memory().notes, memory()
+            return headwater.AGAIN
+        ctx.receive("say")
+        change(ctx.messages)
+        change(ctx.data["memory"].notes)
+        return headwater.AGAIN
+
+    expected = memory()
+    change(expected.notes)
+    with Harness(chat) as harness:
+        harness.start("a", kind=chat)
+        calls.clear()
+        harness.send("a", "hello", topic="say")
+        assert calls.total() < 10
+        state = harness.state("a")
+        assert (state.messages, state.data["memory"]) == (expected.notes, expected)
 
 
 @pytest.mark.parametrize(
