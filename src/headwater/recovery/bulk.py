@@ -43,14 +43,17 @@ from headwater.log.fold import (
     admit,
     advance,
     genesis,
+    is_in_parts,
     new_agent,
 )
+from headwater.log.large_patches import decode_large
 from headwater.log.lifecycle.entry import (
     LIFE_HEADER,
     LifeEntry,
     after_note,
     after_record,
     decode_life_note,
+    may_hide_wait,
 )
 from headwater.log.lost_races import Losers
 from headwater.log.messages.inboxes import is_inbox
@@ -66,7 +69,7 @@ from headwater.log.snapshots.integrity import (
 )
 from headwater.recovery.fallbacks import SourceUnanswered
 from headwater.recovery.index import IndexPartition
-from headwater.recovery.recover import Failed, Recovered, Recovery
+from headwater.recovery.recover import Failed, HeadsOnly, Recovered, Recovery, RecoveryReads
 from headwater.state.ids import is_built_in
 from headwater.state.model import new_document
 
@@ -280,6 +283,16 @@ def look_many(
             continue
         for portion in _read_or_fail(recovery, partition, keys, may_be_stale=may_be_stale):
             yield from _recover_portion(recovery, portion, asked_for=True, missing_ok=True)
+
+
+def look_heads(recovery: HeadsOnly, partition: int, keys: set[bytes]) -> Iterator[Recovered]:
+    """Like :func:`look_many` for one partition, but reads no snapshots. It leaves out agents whose
+    entries are undecodable.
+    """
+    index, tails, end = _read_index_and_tails(recovery, partition, keys)
+    for key, entry in _entries(index, tails, keys):
+        agent, tail = FoldedAgent(entry.head, new_document()), tails.get(key, ())
+        yield recovery.with_tail(RecoveryReads(), agent, partition, tail, end)
 
 
 def _check_ahead(
@@ -601,11 +614,15 @@ def next_life(
     if admit(head, change) is not Admission.ADMITTED:
         return head, life
     new_head = advance(head, change)
-    patch = b""
-    if change.kind in PATCHING:
-        with suppress(Unprovable):  # one damaged agent must not end a listing
-            patch = recovery.joined(head, change, offset_of(message)).patch
-    return new_head, after_record(life, new_head, change, patch)
+    patch = change.patch if change.kind in PATCHING else b""
+    if not is_in_parts(patch):
+        return new_head, after_record(life, new_head, change, patch)
+    # Like the compactor, this reads the summary of a large patch, and not its parts.
+    large = decode_large(patch, offset_of(message))
+    summary = b"" if large is None else large.summary
+    life = after_record(life, new_head, change, summary)
+    is_wait_unknown = head.owned and may_hide_wait(summary)
+    return new_head, structs.replace(life, waits_for=None) if is_wait_unknown else life
 
 
 def _read_index_and_tails(

@@ -24,7 +24,7 @@ class Changes:
 
     changed_fields: tuple[str, ...] = ()
     removed_fields: tuple[str, ...] = ()
-    new_messages: tuple[Any, ...] = ()
+    new_messages: Sequence[Any] = ()
     changed_metadata: tuple[str, ...] = ()
     change_count: int = 0
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from headwater.errors import InvalidState, UnsupportedValue
 from headwater.state.values.codec import SCALARS, canonical, copy_and_pack, pack
@@ -88,8 +88,47 @@ def field_value(name: str, value: Any) -> Any:
         raise UnsupportedValue(f"{name} cannot be stored: {error.reason}", (name,)) from None
 
 
+class _Uncopied:
+    """The fields that a state has not copied from its document yet. Thread-safe."""
+
+    def __init__(self, stored: dict[str, Any], types: Types) -> None:
+        self._stored, self._types = stored, types
+        self._copies: dict[str, Any] = {}
+
+    def take(self, name: str) -> Any:
+        """The copy of a field; the same one for threads that ask together."""
+        if (stored := self._stored.get(name)) is not None:
+            self._copies.setdefault(name, self._types.load(stored))
+            self._stored.pop(name, None)  # so that the state does not keep the field twice
+        if name not in self._copies:
+            raise AttributeError(name)
+        return self._copies[name]
+
+
+class _CopiedOnUse:
+    """Fills an empty slot of an `AgentState` when it is first read."""
+
+    __slots__ = ("_uncopied",)
+    _uncopied: _Uncopied
+
+    if not TYPE_CHECKING:  # a type checker would accept any attribute
+
+        def __getattr__(self, name: str) -> Any:
+            if name not in FIELD_TYPES:
+                return object.__getattribute__(self, name)  # raises the usual error
+            value = self._uncopied.take(name)
+            setattr(self, name, value)
+            return value
+
+    def __getstate__(self) -> tuple[Any, dict[str, Any]]:
+        """Copies and pickles have all fields, and nothing of the document."""
+        attributes, slots = cast("tuple[Any, dict[str, Any]]", super().__getstate__())
+        slots.pop("_uncopied", None)
+        return attributes, slots
+
+
 @dataclass(slots=True, eq=False)
-class AgentState:
+class AgentState(_CopiedOnUse):
     """A plain copy of an agent's state, the caller's own: changing it changes nothing elsewhere.
 
     Two states are equal when every value is the same, types included: ``1``, ``1.0`` and ``True``
@@ -150,6 +189,18 @@ class AgentState:
             return mine == theirs
 
     __hash__ = None  # type: ignore[assignment]
+
+
+def state_on_demand(agent_id: str, document: Document, types: Types) -> AgentState:
+    """Like `AgentState.from_document`, but each field is copied when it is first used. So nothing
+    may change the containers of ``document`` afterwards.
+    """
+    state = AgentState(agent_id, **document)
+    stored = {name: value for name, value in document.items() if type(value) not in SCALARS}
+    for name in stored:
+        delattr(state, name)
+    state._uncopied = _Uncopied(stored, types)
+    return state
 
 
 def document_of(state: AgentState, types: Types) -> Document:

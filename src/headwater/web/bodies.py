@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
@@ -13,6 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 from fastapi import Request
 from pydantic import PydanticUserError, TypeAdapter, ValidationError
+from pydantic_core import SchemaValidator
 from starlette.requests import ClientDisconnect
 
 from headwater.errors import ConfigError, UnsupportedValue
@@ -23,8 +23,9 @@ from headwater.web.declarations import Exposed, WebLimits
 from headwater.web.responses import RequestRefused, invalid
 
 _MOST_ERRORS = 100
-"""Pydantic takes seconds to list the errors that 1 MB can have."""
-_BEFORE_VALIDATOR = re.compile("'function-(before|wrap)'")
+"""Pydantic takes seconds to list the errors that 1 MB can have, such as unknown keys."""
+_USER_DATA = ("default", "metadata", "custom_error_context")
+"""The keys of a core schema whose values are not schemas, though they may look like ones."""
 
 
 class ValidBody(NamedTuple):
@@ -59,7 +60,7 @@ class BodyType:
         except PydanticUserError as error:
             advice = "use builtins, dataclasses, Pydantic models or typing_extensions.TypedDict"
             raise ConfigError(f"{what}; {advice} ({error.code})") from error
-        self._has_before_validator = bool(_BEFORE_VALIDATOR.search(str(self.adapter.core_schema)))
+        self._validator = _fail_fast_validator(self.adapter)
         if '"format": "password"' in json.dumps(schema):
             raise ConfigError(f"{what}: a secret field would be stored as asterisks; use str")
 
@@ -86,15 +87,17 @@ class BodyType:
 
     def _validated(self, text: bytes) -> Any:
         try:
-            return self.adapter.validate_json(text, strict=True)
+            return self._validator.validate_json(text, strict=True)
         except ValidationError as error:
-            if error.error_count() > _MOST_ERRORS:
-                if not self._has_before_validator:
-                    raise
-                self.adapter.validate_json(text)  # refuses most bad bodies without a list of errors
-            if not all(map(_wants_object, error.errors(include_url=False, include_context=False))):
+            if error.error_count() <= _MOST_ERRORS and not _wants_only_objects(error):
                 raise
-        return self.adapter.validate_json(text)
+        value = self._validator.validate_json(text)
+        try:  # the strict validation above has stopped before the later items
+            self.adapter.validate_json(text, strict=True)
+        except ValidationError as error:
+            if not _wants_only_objects(error):
+                raise
+        return value
 
     def _stored(self, value: Any, text: bytes) -> Any:
         if self._keeps_objects:
@@ -117,14 +120,42 @@ class AnswerType(BodyType):
         with suppress(ValidationError):
             if self.adapter.validate_json(json.dumps(dumped)) == value:
                 return dumped
-        self.adapter.validate_json(text, extra="forbid")
+        self._validator.validate_json(text, extra="forbid")
         return json.loads(text)
+
+
+def _fail_fast_validator(adapter: TypeAdapter[Any]) -> SchemaValidator:
+    """A validator that leaves each container at its first invalid item. Otherwise, the errors of
+    one megabyte can take 600.
+    """
+    schema = _failing_fast(adapter.core_schema)
+    try:
+        return SchemaValidator(schema, _use_prebuilt=False)
+    except TypeError:  # Pydantic 2.12 always takes a model's own validator
+        return SchemaValidator(schema)
+
+
+def _failing_fast(schema: Any) -> Any:
+    """A copy of a core schema, or of a part of one, with ``fail_fast`` in each container."""
+    if type(schema) in (list, tuple):
+        return type(schema)(map(_failing_fast, schema))
+    if type(schema) is not dict:
+        return schema
+    if not isinstance(schema.get("type"), str):  # fields or choices, by their names
+        return {name: _failing_fast(part) for name, part in schema.items()}
+    parts = {key: _failing_fast(part) for key, part in schema.items() if key not in _USER_DATA}
+    is_container = not parts.keys().isdisjoint(("items_schema", "keys_schema", "values_schema"))
+    return schema | parts | ({"fail_fast": True} if is_container else {})
 
 
 def _problems(error: ValidationError) -> Iterable[Mapping[str, Any]]:
     if (count := error.error_count()) > _MOST_ERRORS:
         return [{"loc": (), "msg": f"it has {count:,} errors; send fewer items to see them"}]
     return error.errors()
+
+
+def _wants_only_objects(error: ValidationError) -> bool:
+    return all(map(_wants_object, error.errors(include_url=False, include_context=False)))
 
 
 def _wants_object(error: Mapping[str, Any]) -> bool:

@@ -10,7 +10,7 @@ from headwater.fleet.records import RouteStatus
 from headwater.fleet.routes.directory import AgentDirectory
 from headwater.fleet.routes.table import NO_LABELS
 from headwater.log.fold import Head
-from headwater.log.lifecycle.entry import LifeEntry
+from headwater.log.lifecycle.entry import Duty, LifeEntry
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import read_life
 
@@ -21,6 +21,17 @@ def stands_in(recovery: Recovery, agent_id: str, life: LifeEntry) -> bool:
     """
     index = recovery.known_index(recovery.partition_of(agent_id), (), 0, lives=False)
     return bool(index and index.pointer and index.pointer.is_complete and not life.damage)
+
+
+def is_whole(recovery: Recovery, agent_id: str, life: LifeEntry) -> bool:
+    """Whether a life that was just read has all acts that the agent's state has. It may not until a
+    restore or a repair has been reviewed, or if a compactor of format 3 has written the index.
+    """
+    if life.damage or Duty.REVIEW in life.owed:
+        return False
+    index = recovery.known_index(recovery.partition_of(agent_id), (), 0, lives=False)
+    is_from_events = index is not None and index.next_offset == 0
+    return is_from_events or stands_in(recovery, agent_id, life)
 
 
 def may_have_resumed(head: Head, life: LifeEntry) -> bool:

@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from headwater.concurrency.clock import suspended_clock
-from headwater.errors import AgentNotFound, RetryableError, TerminalError, Unprovable
+from headwater.errors import AgentNotFound, RetryableError, TerminalError
 from headwater.fleet.clients import partition_for, partitions_of
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.processes import HISTORY_S
@@ -38,7 +38,7 @@ from headwater.lifecycle.queries.finder import (
     resting,
     route_of_life,
 )
-from headwater.lifecycle.queries.route_lookup import may_have_resumed, stands_in
+from headwater.lifecycle.queries.route_lookup import is_whole, may_have_resumed, stands_in
 from headwater.log.fold import Head
 from headwater.log.lifecycle.entry import LifeEntry
 from headwater.log.lifecycle.rules import Situation
@@ -51,7 +51,7 @@ from headwater.log.messages.limits import (
 )
 from headwater.log.snapshots.encoding import IndexEntry
 from headwater.producer.ownership.lease import heartbeat_partition
-from headwater.recovery import Failed, Recovered, Recovery
+from headwater.recovery import Failed, Recovery
 from headwater.recovery.bulk import agent_lives, look_many, read_head_and_life
 
 T = TypeVar("T")
@@ -95,58 +95,55 @@ class StatusReader:
 
     def situation(self, agent_id: str) -> Situation:
         """An agent's row in the table of a life. Raises :class:`AgentNotFound`."""
-        recovery, is_distant = self._recovery, self._recovery.is_distant
-        reads = self._directory.recent_route, recovery.recover
-        try:
-            recent, found = overlap(is_distant, *(partial(read, agent_id) for read in reads))
-            head, life = found.head, life_of(found.agent.document)
-            if life.outcome:
-                return self._situation(head, life, None, None)
-            (route, found), owner = overlap(
-                is_distant,
-                partial(self._route_and_agent, recent, found, is_in_order=not is_distant),
-                partial(self._owner, head, self._live),
-            )
-        except Unprovable:  # a damaged agent has a status, too
-            for each in self.listed([agent_id]):
-                return self.describe(each.entry.head, each.life, each.route)[0]
-            raise
+        is_distant = self._recovery.is_distant
+        reads = self._directory.recent_route, self._head_and_life
+        recent, (head, life) = overlap(is_distant, *(partial(read, agent_id) for read in reads))
+        if life.outcome and is_whole(self._recovery, agent_id, life):
+            return self._situation(head, life, None, None)
         before = head
-        head, life = self._head_and_life(found, route)
-        if not head.exists:
-            raise AgentNotFound(f"agent {agent_id!r} was deleted")
+        (route, head, life), owner = overlap(
+            is_distant,
+            partial(self._route_and_life, recent, head, life, is_in_order=not is_distant),
+            partial(self._owner, head, self._live),
+        )
         if head.nonce != before.nonce:
             owner = self._owner(head, self._live)
-        situation = self._situation(head, life, route, owner)
+        situation = self._situation(head, self._completed(agent_id, life, route), route, owner)
         is_by_log = route is not recent.route
         return self._or_queued(situation, route, self._live, self.places, is_by_log=is_by_log)
 
-    def _head_and_life(self, found: Recovered, route: Route | None) -> tuple[Head, LifeEntry]:
-        """If the route does not tell a reopened agent from a restored one, the log's entry does."""
-        life = life_of(found.agent.document)
-        has_finished = route is not None and route.status is RouteStatus.DONE
-        if life.outcome or not (has_finished and (life.has_start or life.reopened)):
-            return found.head, life
-        head, noted = read_head_and_life(self._recovery, found.agent_id)
-        return (head, noted) if noted.has_status or not head.exists else (found.head, life)
+    def _head_and_life(self, agent_id: str) -> tuple[Head, LifeEntry]:
+        head, life = read_head_and_life(self._recovery, agent_id)
+        if not head.exists:
+            why = "was deleted" if head.deleted else "is not in the log"
+            raise AgentNotFound(f"agent {agent_id!r} {why}")
+        return head, life
 
-    def _route_and_agent(
-        self, recent: RecentRoute, found: Recovered, *, is_in_order: bool
-    ) -> tuple[Route | None, Recovered]:
+    def _route_and_life(
+        self, recent: RecentRoute, head: Head, life: LifeEntry, *, is_in_order: bool
+    ) -> tuple[Route | None, Head, LifeEntry]:
         """The route, and the agent as of a later moment: a route that says DONE must not be newer
-        than the state. ``is_in_order`` if ``recent`` was read before ``found``.
+        than the life. ``is_in_order`` if ``recent`` was read before ``head`` and ``life``.
         """
-        recovery, route, name = self._recovery, recent.route, found.agent_id
-        if not (holds := recent.holds_for(found.head)) or _may_rest(found.head, route):
-            head, life = read_head_and_life(recovery, name)
-            is_in_order = head == found.head
-            if not holds and stands_in(recovery, name, life) and not _needs_route(head, life):
-                route = route_of_life(head, life)
-            elif not holds:
+        route, name = recent.route, head.agent_id
+        if not recent.holds_for(head):
+            if stands_in(self._recovery, name, life) and not _needs_route(head, life):
+                route, is_in_order = route_of_life(head, life), True
+            else:
                 route, is_in_order = self._directory.route(name), False
-            if _may_rest(head, route):
-                route = _without_node(head, life, route)
-        return route, found if is_in_order else recovery.advance(found)
+        if not is_in_order:
+            head, life = self._head_and_life(name)
+        return _without_node(head, life, route) if _may_rest(head, route) else route, head, life
+
+    def _completed(self, agent_id: str, life: LifeEntry, route: Route | None) -> LifeEntry:
+        """``life``, which was read after ``route``. If it may lack an act, the state decides. An
+        agent whose state is damaged has a status, too.
+        """
+        is_enough = life.has_start or not needs_state(life, route)
+        if is_enough and is_whole(self._recovery, agent_id, life):
+            return life
+        proved = lives_from_states(self._recovery, [agent_id]).get(agent_id)
+        return life if proved is None else replace(proved, status=life.status)
 
     def describe(
         self, head: Head, life: LifeEntry, route: Route | None

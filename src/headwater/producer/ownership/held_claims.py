@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 
 from headwater.concurrency.clock import back_off, wall_ms
@@ -21,6 +22,7 @@ from headwater.kafka.health.broker_clock import broker_clock
 from headwater.log.records import Encoder
 from headwater.producer.ownership.lease import Lease
 from headwater.recovery import Recovered
+from headwater.recovery.bulk import look_heads
 from headwater.recovery.recover import HeadsOnly
 
 log = logging.getLogger("headwater.release")
@@ -196,29 +198,33 @@ class Claims:
             return
         heads = self._heads = HeadsOnly(self._config, self._partitions)
         try:
-            partitions = []
-            for _, keys in heads.by_partition(due):
-                agent_ids = [key.decode() for key in keys or ()]
-                partitions.append({agent_id: due[agent_id] for agent_id in agent_ids})
+            partitions = {
+                partition: {key.decode(): due[key.decode()] for key in keys or ()}
+                for partition, keys in heads.by_partition(due)
+            }
+
+            def attempts(partition: int) -> int:
+                return min(unused.attempts for unused in partitions[partition].values())
+
             # A partition that cannot be read takes a whole timeout, so it comes last.
-            partitions.sort(key=lambda agents: min(unused.attempts for unused in agents.values()))
-            for agents in partitions:
+            for partition in sorted(partitions, key=attempts):
                 if self._loops.stopping.is_set():
                     return
-                self._release_in(heads, agents)
+                self._release_in(heads, partition, partitions[partition])
         finally:
             self._heads = None
             heads.close()
 
-    def _release_in(self, heads: HeadsOnly, due: Mapping[str, _UnusedClaims]) -> None:
+    def _release_in(
+        self, heads: HeadsOnly, partition: int, due: Mapping[str, _UnusedClaims]
+    ) -> None:
         """:meth:`_release` for the agents of one partition."""
+        behind = [unused.recovered for unused in due.values() if unused.recovered]
+        unread = {agent_id.encode() for agent_id, unused in due.items() if not unused.recovered}
         try:
-            behind = [
-                unused.recovered or heads.recover_or_empty(agent_id)
-                for agent_id, unused in due.items()
-            ]
-            for group in heads.advance_many(behind):
-                self._release_owned({recovered.agent_id: recovered for recovered in group}, due)
+            found = list(look_heads(heads, partition, unread)) if unread else []
+            found += chain.from_iterable(heads.advance_many(behind))
+            self._release_owned({recovered.agent_id: recovered for recovered in found}, due)
         except HeadwaterError as error:
             log.debug("%d agents are not released yet: %s", len(due), error)
             for unused in due.values():

@@ -24,7 +24,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 from weakref import ref
@@ -411,7 +411,7 @@ class Session(AbstractSession):
             applied = in_doubt.count_applied(unsettled, self._claim_attempts, head.hash)
             claims.discard(*(nonce for nonce in self._nonces() if nonce != claim.nonce))
             self._adopt(claim)
-            self.recovered = claim.recovered
+            self.recovered = replace(claim.recovered, _is_in_session=True)
             self._causality.recovered(self._partition, claim.recovered.next_offset)
             self._install(claim.recovered.agent.document)
             for pending in self._in_flight.unknown_to_callers():

@@ -16,6 +16,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, Unpack
@@ -144,7 +145,7 @@ class WorkingCopy:
         self._partition = recovered.partition
         self._blocked: HeadwaterError | None = None
         """The error that every call raises once the session has ended. Any thread may set it."""
-        self.recovered = recovered
+        self.recovered = replace(recovered, _is_in_session=True)
         """What the session was opened with."""
         self._causality = context.causality
         self._causality.recovered(recovered.partition, recovered.next_offset)

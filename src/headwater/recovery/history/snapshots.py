@@ -11,23 +11,17 @@ from datetime import UTC, datetime
 from itertools import islice, takewhile
 
 from headwater.errors import AgentNotFound, ConfigError
-from headwater.log.fold import FoldedAgent
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.snapshots.chunks import is_chunk_key
 from headwater.log.snapshots.encoding import Pointer, Snapshot
-from headwater.log.snapshots.full_and_incremental import INCREMENTAL
-from headwater.log.snapshots.integrity import (
-    VERIFICATION_ERRORS,
-    extend_agent,
-    split_patches,
-    start_agent,
-)
+from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
+from headwater.log.snapshots.outline import Outline, outline_of
+from headwater.recovery.bulk import read_head_and_life
 from headwater.recovery.chains import SnapshotChain
 from headwater.recovery.history.past import Past
 from headwater.recovery.history.time_travel import past_of
 from headwater.recovery.recover import Recovery
-from headwater.state.change_summary import Changes, describe
-from headwater.state.patch import decode_patch
+from headwater.state.change_summary import Changes
 from headwater.wire import codec
 
 _MOST_SNAPSHOTS = 1000
@@ -40,8 +34,8 @@ class SnapshotInfo:
 
     ``kind`` is "full" or "incremental", ``base_id`` the snapshot that an incremental one extends,
     ``records`` the number of snapshots to read for its state, ``size_bytes`` its own size.
-    ``changes`` summarises an incremental one. If the state cannot be verified, ``status`` and
-    ``step`` are None and ``error`` says why.
+    ``changes`` summarises an incremental one. If the snapshot or an earlier one of its chain is
+    damaged, ``status`` and ``step`` are None and ``error`` says why.
     """
 
     snapshot_id: str
@@ -74,7 +68,7 @@ def list_snapshots(
             raise ConfigError("listing snapshots requires an agent id, a session, or both")
         return _list_session(recovery, session, limit)
     past = past_of(recovery, agent_id)
-    if past.is_unknown():
+    if past.entry is None and read_head_and_life(recovery, agent_id)[0].sequence == 0:
         raise AgentNotFound(f"agent {agent_id!r} is not in the log")
     config = recovery.config
     since = time.time() - config.snapshots_keep.total_seconds()
@@ -151,7 +145,7 @@ def _describe_chain(past: Past, chain: SnapshotChain) -> Iterator[SnapshotInfo]:
 
     Once a snapshot fails verification, it and all later ones have its error and no state.
     """
-    agent: FoldedAgent | None = None
+    outline: Outline | None = None
     base_id: str | None = None
     error: str | None = None
     for records, pointer in enumerate(chain.pointers, 1):
@@ -162,14 +156,10 @@ def _describe_chain(past: Past, chain: SnapshotChain) -> Iterator[SnapshotInfo]:
             return
         if error is None:
             try:
-                if agent is None:
-                    agent = start_agent(snapshot)
-                else:
-                    extend_agent(agent, snapshot)
+                outline = outline_of(snapshot, outline)
             except VERIFICATION_ERRORS as problem:
-                error = str(problem)
-        verified = None if error else agent
-        yield _info(snapshot, pointer, verified, base_id=base_id, records=records, error=error)
+                outline, error = None, str(problem)
+        yield _info(snapshot, pointer, outline, base_id=base_id, records=records, error=error)
         base_id = short_id(pointer)
 
 
@@ -181,14 +171,12 @@ def short_id(pointer: Pointer) -> str:
 def _info(
     snapshot: Snapshot,
     pointer: Pointer,
-    agent: FoldedAgent | None,
+    outline: Outline | None,
     *,
     base_id: str | None,
     records: int,
     error: str | None,
 ) -> SnapshotInfo:
-    document = agent.document if agent is not None else {"status": None, "step": None}
-    changes = _changes(snapshot) if snapshot.kind == INCREMENTAL and error is None else None
     return SnapshotInfo(
         snapshot_id=short_id(pointer),
         agent_id=snapshot.agent_id,
@@ -196,21 +184,11 @@ def _info(
         kind=snapshot.kind.lower(),
         base_id=base_id,
         version=snapshot.to_version,
-        status=document["status"],
-        step=document["step"],
+        status=None if outline is None else outline.status,
+        step=None if outline is None else outline.step,
         created_at=datetime.fromtimestamp(snapshot.created_at / 1000, UTC),
         size_bytes=len(snapshot.payload),
         records=records,
-        changes=changes,
+        changes=None if outline is None else outline.changes,
         error=error,
     )
-
-
-def _changes(snapshot: Snapshot) -> Changes:
-    ops = []
-    for patch in split_patches(snapshot.payload):
-        try:
-            ops += decode_patch(patch)
-        except VERIFICATION_ERRORS:
-            continue  # it changed nothing
-    return describe(ops)
