@@ -17,6 +17,7 @@ from headwater.client import Client
 from headwater.config import Config
 from headwater.errors import AgentNotFound, CorruptData, KeyNotFound, TooLarge
 from headwater.log.records import check_agent_id
+from headwater.state.input_limits import as_list
 from headwater.state.model import AgentState, document_of, validate
 from headwater.state.values.codec import pack, unpack
 from headwater.state.values.conversion import Types
@@ -58,7 +59,7 @@ class LogStates(StateStore):
     """States in Headwater's own log: distributed, with history, and recovered with proof."""
 
     def __init__(self, config: Config, *, types: Iterable[Any] = ()) -> None:
-        named = list(types)
+        named = as_list(types, "types")
         self._types = Types(named, max_bytes=LIMIT_BYTES)
         self._client = Client(config, types=named)
 

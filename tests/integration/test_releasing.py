@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from headwater.concurrency import threads
 from headwater.errors import ChangesDropped
 from headwater.local import LocalKafka
 from headwater.producer.sessions.session import Session
+from headwater.recovery.recover import HeadsOnly
 from tests.support.clusters import fresh_config
 from tests.support.sessions import append
 
@@ -42,6 +44,27 @@ def test_a_cancelled_open_leaves_the_agent_to_others(
                 assert again.epoch == 2
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("how", ["release_soon", "dropped", "exit"])
+def test_unused_agents_are_looked_up_together(
+    config: Config, other: Client, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    names, reads = [f"together-{how}-{number}" for number in range(200)], []
+    read_tail = HeadsOnly.read_tail
+    monkeypatch.setattr(
+        HeadsOnly, "read_tail", lambda *a, **k: reads.append(1) or read_tail(*a, **k)
+    )
+    with headwater.connect(config.with_(node_id=how)) as client:
+        sessions = [each.session for each in client.open_many(names)]
+        if how == "exit":
+            client._at_exit()
+        while sessions and how == "release_soon":
+            sessions.pop().release_soon()
+        sessions.clear()
+        gc.collect()
+    assert not any(each.head.owned for each in other.recover_many(names))
+    assert len(reads) < len(names) / 4
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from headwater.client.migrations import Migrations
 from headwater.concurrency.threads import in_thread
 from headwater.config import Config, Settings
 from headwater.errors import ConfigError
+from headwater.state.input_limits import as_list
 
 
 class Connection:
@@ -26,7 +27,7 @@ class Connection:
         migrations: Migrations | None = None,
         types: Iterable[Any] = (),
     ) -> None:
-        self._types = tuple(types) if isinstance(types, Iterator) else types
+        self._types = as_list(types, "types") if isinstance(types, Iterator) else types
         self._config = config
         self._migrations = migrations
         self._follow_index = follow_index

@@ -37,6 +37,7 @@ from headwater.producer.publish.staged_calls import auditing
 from headwater.producer.sessions.context import Context
 from headwater.recovery.bulk import read_head_and_life
 from headwater.state.ids import IdLike, as_id, check_agent_id
+from headwater.state.input_limits import check_length
 
 _TOPIC = "recovery"
 _LONGEST_NAME = 200
@@ -195,9 +196,9 @@ def _as_name(value: object, name: str) -> str:
 
 
 def _as_key(key: object) -> str:
-    """Any text is a key, such as a model's reply, because only its hash is stored."""
+    """A long text is a key too, such as a model's reply, because only its hash is stored."""
     if isinstance(key, str):
-        return key
+        return check_length(key, "key")
     if key is None or type(key) is int:
         return "" if key is None else str(key)
     try:

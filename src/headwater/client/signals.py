@@ -17,6 +17,7 @@ from headwater.client.aio import AsyncClient
 from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config.convert import DurationLike, as_duration
 from headwater.errors import ConfigError, HeadwaterError
+from headwater.state.input_limits import as_list
 
 log = logging.getLogger("headwater.signals")
 
@@ -45,7 +46,7 @@ def checkpoint_on_signals(
     keeper = _Keeper(
         client.client if isinstance(client, AsyncClient) else client, as_duration(within, "within")
     )
-    before = {number: signal.getsignal(number) for number in signals}
+    before = {number: signal.getsignal(number) for number in as_list(signals, "signals")}
     keeper.before = before
     try:
         for number in before:

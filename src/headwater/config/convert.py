@@ -17,6 +17,7 @@ from uuid import UUID
 from headwater.config.durations import parse_duration
 from headwater.config.levels import Level
 from headwater.errors import ConfigError, describe, is_huge_number
+from headwater.state.input_limits import MOST_CHARACTERS, check_length
 
 DurationLike = timedelta | float | str
 """A duration, a number of seconds, or text such as ``"1h30m"``."""
@@ -31,6 +32,8 @@ _SWITCHES = {
     **dict.fromkeys(("true", "yes", "y", "on", "1"), True),
     **dict.fromkeys(("false", "no", "n", "off", "0"), False),
 }
+_LONGEST_MOMENT = 1024
+"""The id of a snapshot may begin with that of its agent."""
 _VERSION = re.compile(r"[vV]?(\d{1,19})")
 _AGO = re.compile(r"-(?P<minus>[\d.].*)|(?P<ago>.*\S)\s+ago", re.IGNORECASE)
 _DATE = re.compile(r"\d+[-/.]\d+[-/.]\d+|\d{8}[T ]|\d{4}-?W\d\d|\d+:\d\d")
@@ -43,7 +46,9 @@ def _refused(name: str, value: object, expected: str) -> ConfigError:
 
 
 def _word(value: object) -> str:
-    """Text or a number in lower case; empty for any other type."""
+    """Text or a number in lower case; empty for any other type, and for a huge one."""
+    if isinstance(value, str) and len(value) > MOST_CHARACTERS:
+        return ""
     is_word = isinstance(value, str | Real) and not is_huge_number(value)
     return str(value).strip().lower() if is_word else ""
 
@@ -152,7 +157,7 @@ def parse_moment(text: str, now: Callable[[], datetime]) -> int | datetime | str
 
     Raises :class:`ConfigError` for a wrong time or duration, or a duration without "ago".
     """
-    text = text.strip()
+    text = check_length(text, "the text", _LONGEST_MOMENT).strip()
     if "\0" in text:  # the key of a snapshot, which starts with any agent id
         return text
     if match := _VERSION.fullmatch(text):

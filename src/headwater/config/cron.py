@@ -195,7 +195,7 @@ def _unwrapped(term: str, values: range, names: tuple[str, ...]) -> str:
 def _zone_name(zone: object) -> str:
     """In the database's spelling, which every node knows, whatever its file system."""
     name = str(zone) if isinstance(zone, tzinfo) else zone
-    if isinstance(name, str):
+    if isinstance(name, str) and len(name) <= _LONGEST:
         known = {"utc": "UTC"} if name.lower() == "utc" else _zone_names()
         if found := known.get(name.lower()):
             return found

@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 from headwater.errors import ConfigError, describe
+from headwater.state.input_limits import MOST_CHARACTERS
 
 _UNITS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _SPELLINGS = {
@@ -30,7 +31,7 @@ def parse_duration(text: str) -> timedelta:
     Raises :class:`ConfigError` for anything else, and for a negative one.
     """
     with suppress(ValueError, KeyError, OverflowError):
-        if (span := _parse(text.strip())) >= timedelta(0):
+        if len(text) <= MOST_CHARACTERS and (span := _parse(text.strip())) >= timedelta(0):
             return span
     raise ConfigError(f"{describe(text)} is no duration; write it like 500ms, 30s, 5m, 1h30m or 7d")
 

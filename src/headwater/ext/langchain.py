@@ -16,6 +16,7 @@ from headwater.concurrency.locks import SafeLock
 from headwater.ext._common import needs_extra
 from headwater.ext._serialized import dump, load
 from headwater.recovery.history.thread_marks import MARK
+from headwater.state.input_limits import as_list
 
 with needs_extra("langchain"):
     from langchain.agents.middleware import AgentMiddleware, ModelRequest, ModelResponse
@@ -79,7 +80,7 @@ class HeadwaterMiddleware(AgentMiddleware[Any, Any]):
         self._all_idempotent = idempotent is True
         if isinstance(idempotent, bool):
             idempotent = ()
-        tools = [idempotent] if isinstance(idempotent, str) else idempotent
+        tools = [idempotent] if isinstance(idempotent, str) else as_list(idempotent, "idempotent")
         self._idempotent = {getattr(t, "name", None) or getattr(t, "__name__", t) for t in tools}
 
     def wrap_model_call(self, request: ModelRequest[Any], handler: Callable[..., Any]) -> Any:

@@ -10,6 +10,7 @@ from headwater.config.convert import DurationLike, as_duration
 from headwater.errors import ConfigError
 from headwater.log.records import IdLike, as_id, check_agent_id
 from headwater.producer.ownership.claim import Claimant, ClaimPolicy
+from headwater.state.input_limits import as_list
 from headwater.state.runtime.lifecycle import KindLike, as_selector, kind_name
 
 CLAIM_TIMEOUT = timedelta(seconds=30)
@@ -38,7 +39,7 @@ def as_ids(values: Iterable[IdLike] | IdLike, name: str = "agent id") -> tuple[s
     """Ids as text. A single id stands for itself, not for its characters."""
     if isinstance(values, str) or not isinstance(values, Iterable):
         return (as_id(values, name),)
-    return tuple(as_id(each, name) for each in values)
+    return tuple(as_list(values, f"{name}s", lambda each: as_id(each, name)))
 
 
 def optional_ids(values: Iterable[IdLike] | None) -> tuple[str, ...] | None:

@@ -230,7 +230,7 @@ def run_id(name: str, due_s: int) -> str:
 
 def agent_of(name: IdLike) -> str:
     """The id of the agent that is a schedule. Raises :class:`ConfigError` for a bad name."""
-    name = as_id(name, "a schedule's name")
+    name = as_id(name, "a schedule's name", _LONGEST_NAME_BYTES)
     if not (name.strip() and name.isprintable()) or len(name.encode()) > _LONGEST_NAME_BYTES:
         raise ConfigError(
             f"a schedule's name must be printable text of 1 to {_LONGEST_NAME_BYTES} bytes, "

@@ -14,6 +14,7 @@ from math import inf
 import msgspec
 
 from headwater.errors import ConfigError, UndecodableRecord, describe
+from headwater.state.input_limits import check_length
 
 PAST_HEADER = "past"
 """The name of the header, whose value is :meth:`CausalPast.encode`."""
@@ -145,7 +146,7 @@ def parse_token(token: str, now_s: float) -> CausalPast:
     """Decode the past in a token that is received at ``now_s``. Raises :class:`ConfigError`."""
     try:
         # `CausalPast.token` leaves out the padding, which the decoder requires.
-        padded = token + "=" * (-len(token) % 4)
+        padded = check_length(token, "after") + "=" * (-len(token) % 4)
         return decode_past(urlsafe_b64decode(padded), now_s)
     except (UndecodableRecord, binascii.Error, TypeError, ValueError) as error:
         problem = f"{describe(token)} is not a token of a read or a connection: {error}"

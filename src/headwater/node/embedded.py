@@ -40,6 +40,7 @@ from headwater.node.debugger import allowing_breakpoints
 from headwater.node.hosted import AgentKind, HostedAgent, by_every_name, kinds_of
 from headwater.process.logs import withholding_content
 from headwater.state.ids import IdLike
+from headwater.state.input_limits import as_list
 from headwater.state.runtime.lifecycle import KindLike, kind_name
 
 if TYPE_CHECKING:
@@ -118,7 +119,7 @@ def host(
         grace_s=_seconds(grace, "grace"),
         sleep_after_s=None if sleep_after is None else _seconds(sleep_after, "sleep_after"),
         leaves_agents=True,
-        types=(*types, *(each for kind in kinds for each in kind.types)),
+        types=(*as_list(types, "types"), *(each for kind in kinds for each in kind.types)),
     )
     if options.threads < 1 or options.max_agents < 0:
         raise ConfigError("threads must be at least 1, and max_agents at least 0")

@@ -42,6 +42,7 @@ from headwater.shared.shared_log import SESSION, SharedLog
 from headwater.shared.version_vectors import VersionVector, merge
 from headwater.state.drafts.draft import StateView, plain
 from headwater.state.drafts.views import MapView
+from headwater.state.input_limits import check_length
 from headwater.state.values.conversion import Types
 
 _RECENT = 16
@@ -137,6 +138,8 @@ class SharedState:
             raise UnsupportedValue(
                 "write() takes no transaction; use update(function, transaction=tx)"
             )
+        for name in fields:
+            check_length(str(name), "the name of a field")
         with self._lock:
             seen = {name: self._seen.get(name, VersionVector()) for name in fields}
         writes = [

@@ -9,6 +9,7 @@ from hashlib import sha256
 from uuid import UUID
 
 from headwater.errors import AgentExists, ConfigError, describe
+from headwater.state.input_limits import MOST_CHARACTERS, check_length
 
 MAX_AGENT_ID_BYTES = 512
 _LONGEST_NAME_BYTES = 400
@@ -26,23 +27,26 @@ IdLike = str | UUID
 """The id of an agent, a session or a request; a UUID stands for its text."""
 
 
-def as_id(value: object, name: str) -> str:
-    """An id as plain text. Raises a :class:`ConfigError` that names the argument."""
+def as_id(value: object, name: str, longest: int = MOST_CHARACTERS) -> str:
+    """An id as plain text of at most ``longest`` characters. Raises a :class:`ConfigError` that
+    names the argument.
+    """
     if isinstance(value, UUID):
         return str(value)
     if not isinstance(value, str):
         raise ConfigError(f"{name} must be a string or a UUID, not {describe(value)}")
+    check_length(value, name, longest)
     try:
         # The round trip also turns an enum member into its value, where `str()` may give its name.
         return value.encode().decode()
     except UnicodeEncodeError as error:
-        raise ConfigError(f"{name} {value!r} is not valid Unicode: {error}") from error
+        raise ConfigError(f"{name} {value[:100]!r} is not valid Unicode: {error}") from error
 
 
 def check_agent_id(agent_id: IdLike) -> str:
     """Return ``agent_id`` as text if it is valid. Raises :class:`ConfigError`."""
-    if type(agent_id) is not str or not agent_id.isascii():
-        agent_id = as_id(agent_id, "agent id")
+    if type(agent_id) is not str or not agent_id.isascii() or len(agent_id) > MAX_AGENT_ID_BYTES:
+        agent_id = as_id(agent_id, "agent id", MAX_AGENT_ID_BYTES)
     if not agent_id:
         raise ConfigError(f"an agent id must be a non-empty string, not {agent_id!r}")
     if "\0" in agent_id:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from headwater.concurrency.locks import SafeLock
 from headwater.errors import ConfigError, describe
 from headwater.producer.effects.call_errors import causes_of
+from headwater.state.input_limits import as_list
 
 CRASH, BEFORE, AFTER = "crash at", "error before call", "error after call"
 
@@ -37,7 +38,7 @@ class FaultPlan:
     """Counts the points that a run passes, and says at which of them to strike. Thread-safe."""
 
     def __init__(self, faults: Iterable[str]) -> None:
-        self.names = [faults] if isinstance(faults, str) else list(faults)
+        self.names = [faults] if isinstance(faults, str) else as_list(faults, "faults")
         for each in self.names:
             if not _FAULT.fullmatch(str(each)):
                 like = f"'{CRASH} 7', '{BEFORE} 0' or '{AFTER} 2'"

@@ -41,6 +41,7 @@ from headwater.producer.sessions.session import Session
 from headwater.recovery import Recovered
 from headwater.recovery.history.time_travel import Moment
 from headwater.recovery.history.timeline import TimelineReader
+from headwater.state.input_limits import as_list
 from headwater.state.model import AgentState
 from headwater.state.runtime.inbox import Message
 from headwater.state.runtime.lifecycle import (
@@ -120,7 +121,7 @@ class Harness:
         self.config = Config(bootstrap_servers=IN_MEMORY).with_(**settings)
         self.dead_letters: list[DeadLetter] = []
         self._topics = MemoryTopics()
-        self._types = list(types)
+        self._types = as_list(types, "types")
         now_ms = wall_ms() if now is None else round(now.timestamp() * 1000)
         self._cluster = MemoryCluster(self.config, now_ms)
         awake = None if sleep_after is None else as_duration(sleep_after, "sleep_after")

@@ -19,6 +19,7 @@ from headwater._version import __version__
 from headwater.diagnostics.text import install_hint
 from headwater.errors import ConfigError, HeadwaterError, ResultTimeout
 from headwater.fleet.routes.status import LifeStatus
+from headwater.state.input_limits import as_list
 from headwater.web import responses as web
 from headwater.web.agents import NO_VERSION, URL_ID, CallerAgents
 from headwater.web.bodies import AnswerType, BodyType, ValidBody
@@ -331,7 +332,7 @@ class _AgentsApp(FastAPI):
 
 def build_app(kinds: object, gate: RequestGate) -> FastAPI:
     """See ``headwater.web.app``."""
-    declared: list[Any] = list(kinds) if isinstance(kinds, Iterable) else [kinds]
+    declared: list[Any] = as_list(kinds, "kinds") if isinstance(kinds, Iterable) else [kinds]
     if not declared or not all(isinstance(each, Exposed) for each in declared):
         raise ConfigError("kinds must be a list of declarations, as in [Exposed(Order, task=Item)]")
     api, names = _AgentsApp(gate), [each.name for each in declared]

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any
 
 from headwater.errors import ConfigError
 from headwater.state.ids import as_id
+from headwater.state.input_limits import as_list
 from headwater.state.json_patch import json_value
 from headwater.state.model import FIELDS, Document
 
@@ -23,7 +25,9 @@ class ShownFields:
     """Patching a shown state with the shown patch gives the next shown state."""
 
     def __init__(self, paths: Iterable[str]) -> None:
-        names = [as_id(each, "show") for each in ([paths] if isinstance(paths, str) else paths)]
+        names = as_list(
+            [paths] if isinstance(paths, str) else paths, "show", partial(as_id, name="show")
+        )
         self._tree: dict[str, Any] = {}
         for name in sorted(names, reverse=True):  # a parent comes later, and replaces its parts
             keys, tree = name.split("."), self._tree

@@ -281,15 +281,12 @@ Days = Annotated[list[date], BeforeValidator(list)]
 @pytest.mark.parametrize(
     ("declared", "item"), [(list[Item], {}), (list[int], "1"), (Days, "today")]
 )
-def test_many_errors_are_counted_and_not_listed(client, monkeypatch, declared, item):
+def test_only_the_first_invalid_item_is_named(client, declared, item):
     web = client(kinds=[Exposed(Desk, task=None, topics={"any": declared})])
-    assert post(web, "/Desk/1/messages/any", [item] * 100).json()["detail"].startswith("body[0]")
-    monkeypatch.setattr("headwater.web.bodies._wants_object", pytest.fail)
     response = post(web, "/Desk/1/messages/any", [item] * 101)
-    assert (response.status_code, response.json()["detail"][:23]) == (
-        422,
-        "body: it has 101 errors",
-    )
+    detail = response.json()["detail"]
+    assert response.status_code == 422
+    assert detail.startswith("body[0]") and "body[1]" not in detail
 
 
 def test_many_values_pass_a_before_validator_and_are_still_checked_strictly(client, harness):

@@ -73,6 +73,7 @@ from headwater.ext.langgraph._ordering import (
     follow_ids,
     is_continuation,
 )
+from headwater.state.input_limits import as_list
 
 if TYPE_CHECKING:
     from langgraph.checkpoint.base import DeltaChannelHistory
@@ -585,7 +586,7 @@ async def _result_of[T](future: Future[T]) -> T:
 
 def as_names(given: Iterable[object] | UUID) -> list[str]:
     """Several names, or one: a text is not taken for its characters."""
-    return [str(given)] if isinstance(given, str | UUID) else [str(each) for each in given]
+    return [str(given)] if isinstance(given, str | UUID) else as_list(given, "names", str)
 
 
 def _listed(

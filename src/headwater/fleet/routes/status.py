@@ -14,6 +14,7 @@ from headwater.log.lifecycle.causes import QUEUED, is_cause
 from headwater.log.lifecycle.entry import FAILED, NO_LIFE, Duty, LifeEntry, with_runtime
 from headwater.log.lifecycle.rules import Situation
 from headwater.log.snapshots.index_lists import LifeStage
+from headwater.state.input_limits import as_list, check_length
 from headwater.state.runtime.entries import runtime_of
 
 if TYPE_CHECKING:
@@ -196,12 +197,13 @@ def as_statuses(wanted: StatusLike) -> frozenset[LifeStatus]:
     selects all agents that have ended without a result. Raises :class:`ConfigError`.
     """
     is_one = isinstance(wanted, str | bytes) or not isinstance(wanted, Iterable)
-    found = frozenset(map(_as_status, [wanted] if is_one else wanted))
+    found = frozenset(as_list([wanted] if is_one else wanted, "status", _as_status))
     return found | {LifeStatus.CANCELLED} if LifeStatus.FAILED in found else found
 
 
 def _as_status(name: object) -> LifeStatus:
-    key = name.upper().replace("-", "_").replace(" ", "_") if isinstance(name, str) else ""
+    text = check_length(name, "status") if isinstance(name, str) else ""
+    key = text.upper().replace("-", "_").replace(" ", "_")
     if key not in LifeStatus.__members__:
         raise ConfigError(f"status must be one of {', '.join(LifeStatus)}, not {describe(name)}")
     return LifeStatus[key]

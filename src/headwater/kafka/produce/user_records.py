@@ -13,6 +13,7 @@ from headwater.errors import ConfigError, HeadwaterError, describe
 from headwater.kafka.clients import MAX_RECORD_BYTES
 from headwater.kafka.errors import to_headwater
 from headwater.kafka.properties import user_properties
+from headwater.state.input_limits import as_list
 
 RecordData = bytes | str | None
 RecordHeaders = Mapping[str, RecordData] | Iterable[tuple[str, RecordData]] | None
@@ -62,7 +63,7 @@ def as_parts(
     return RecordParts(
         _as_bytes(value, "value", refusal),
         _as_bytes(key, "key", refusal),
-        [_as_header(pair, refusal) for pair in pairs],
+        as_list(pairs, "headers", lambda pair: _as_header(pair, refusal)),
     )
 
 

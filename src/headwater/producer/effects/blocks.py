@@ -45,6 +45,7 @@ from headwater.producer.effects.failed_calls import CallFailure
 from headwater.producer.effects.ledger_writer import CallOutcome, LedgerEdit, LedgerWriter
 from headwater.producer.steps.waits import stop_points
 from headwater.state.drafts.draft import StateView
+from headwater.state.input_limits import check_length
 from headwater.state.model import broken_rule, invalid_state
 from headwater.state.runtime.ledger import (
     CLEAN_UP,
@@ -873,10 +874,10 @@ def _program_location() -> str:
 
 def effect_text(value: IdLike, what: str) -> str:
     """A name or key as text. Raises `ConfigError`."""
-    text = value if type(value) is str else as_id(value, what)
+    text = check_length(value, what) if type(value) is str else as_id(value, what)
     is_reserved = text.startswith(NOTE)
     if is_reserved or not (text.isascii() or NO_TYPES.store_key(text) == text):
-        raise ConfigError(f"{what} cannot be {text!r}: it is reserved, or not valid Unicode")
+        raise ConfigError(f"{what} cannot be {text[:100]!r}: it is reserved, or not valid Unicode")
     return text
 
 

@@ -158,7 +158,7 @@ def limits_for(config: Config, agent_id: str, message: StoredMessage) -> InboxLi
 
 
 def _as_name(value: object, name: str) -> str:
-    text = as_id(value, name)
+    text = as_id(value, name, MAX_NAME_BYTES)
     if (size_bytes := len(text.encode())) > MAX_NAME_BYTES:
         raise ConfigError(f"{name} has {size_bytes:,} bytes; the limit is {MAX_NAME_BYTES:,}")
     return text

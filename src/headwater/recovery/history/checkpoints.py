@@ -38,6 +38,7 @@ from headwater.log.records import StateChange, parse
 from headwater.log.snapshots.encoding import IndexEntry
 from headwater.recovery.index import IndexPartition, read_newest
 from headwater.recovery.recover import Recovery
+from headwater.state.input_limits import check_length
 from headwater.state.values.previews import clipped
 
 RESTORES = "restores"
@@ -99,6 +100,7 @@ def find_checkpoint(
 
     Raises :class:`AgentNotFound`, and :class:`PointNotFound` if the agent has no such checkpoint.
     """
+    check_length(str(checkpoint_id), "checkpoint_id")
     held = _read_checkpoints(recovery, agent_id, None)
     checkpoint = held.get(checkpoint_id)
     if checkpoint is None or checkpoint.deleted:
@@ -113,6 +115,7 @@ def labelled_checkpoint(recovery: Recovery, agent_id: str, label: str) -> Checkp
 
     Raises :class:`AgentNotFound`, and :class:`PointNotFound`, which names the labels that exist.
     """
+    check_length(str(label), "label")
     checkpoints = list_checkpoints(recovery, agent_id)
     for checkpoint in checkpoints:
         if checkpoint.label == label:

@@ -16,16 +16,13 @@ from headwater.state.alignment import equal_ends
 from headwater.state.diff import DIFF_FROM, changed_members, is_unchanged
 from headwater.state.drafts.loans import Loan, Place
 from headwater.state.drafts.new_items import NewItems
+from headwater.state.drafts.operands import list_from
 from headwater.state.drafts.views import VIEWS, View, value_of
 from headwater.state.patch import APPEND, REMOVE, SPLICE
 from headwater.state.undo import MISSING, UNSPLICE
 from headwater.state.values.codec import SCALARS
-from headwater.state.values.conversion import Types
 from headwater.state.values.members import member_of
 from headwater.state.values.tags import has_tags
-
-_UNMEASURED_ITEMS = 1 << 16
-"""This many items are read from an iterator before their size is first checked."""
 
 
 class ListView(View):
@@ -81,7 +78,7 @@ class ListView(View):
 
     def extend(self, values: Iterable[Any]) -> None:
         """As `list.extend`. If any value is unsupported, nothing changes."""
-        items = _bounded_list(values, self._recorder.types, self._path)
+        items = list_from(values, self._recorder.types, self._path)
         size = len(self._read())
         if len(items) == 1:
             self.append(items[0])
@@ -104,7 +101,7 @@ class ListView(View):
                 index += len(target)
             self._recorder.put(self, target, (*path, index), old, value)
             return
-        items = _bounded_list(value, self._recorder.types, path)
+        items = list_from(value, self._recorder.types, path)
         start, stop, step = index.indices(len(target))
         if step == 1:
             self._splice(start, max(start, stop), items)
@@ -170,14 +167,15 @@ class ListView(View):
             items = list(self)
             added_count = len(items) * (as_index(times) - 1)
             # An iterator, so that a huge product raises `TooLarge` before it is built.
-            self.extend(islice(cycle(items), added_count))
+            added = islice(cycle(items), added_count)
+            self.extend(list_from(added, self._recorder.types, self._path, added_count))
         return self
 
     def __add__(self, other: Any) -> Any:
         return list(self) + (list(other) if isinstance(other, ListView) else other)
 
     def __radd__(self, other: Any) -> list[Any]:
-        return list(other) + list(self)
+        return list_from(other, self._recorder.types, self._path) + list(self)
 
     def __mul__(self, times: int) -> list[Any]:
         return list(self) * times
@@ -344,10 +342,7 @@ class SetView(View):
     def _apply(self, method: Callable[..., Any], *others: Any) -> SetView:
         """Apply a method of `set` to a copy, and record the result if it differs."""
         # The operands are read first, because iterating a generator may change the state.
-        operands = [
-            other if isinstance(other, set | frozenset) else list(other)
-            for other in map(value_of, others)
-        ]
+        operands = [self._operand(value_of(other)) for other in others]
         path = self._writable_path()
         target, recorder = self._target, self._recorder
         if method is set.update and self._add_plain(path, set().union(*operands)):
@@ -390,35 +385,40 @@ class SetView(View):
     __rxor__ = __xor__
 
     def __rsub__(self, other: Any) -> set[Any]:
-        return set(other) - self._plain()
+        return set(self._operand(other)) - self._plain()
 
     def union(self, *others: Iterable[Any]) -> set[Any]:
         """As `set.union`."""
-        return self._plain().union(*others)
+        return self._plain().union(*map(self._operand, others))
 
     def intersection(self, *others: Iterable[Any]) -> set[Any]:
         """As `set.intersection`."""
-        return self._plain().intersection(*others)
+        return self._plain().intersection(*map(self._operand, others))
 
     def difference(self, *others: Iterable[Any]) -> set[Any]:
         """As `set.difference`."""
-        return self._plain().difference(*others)
+        return self._plain().difference(*map(self._operand, others))
 
     def symmetric_difference(self, other: Iterable[Any]) -> set[Any]:
         """As `set.symmetric_difference`."""
-        return self._plain().symmetric_difference(other)
+        return self._plain().symmetric_difference(self._operand(other))
 
     def issubset(self, other: Iterable[Any]) -> bool:
         """As `set.issubset`."""
-        return self._plain().issubset(other)
+        return self._plain().issubset(self._operand(other))
 
     def issuperset(self, other: Iterable[Any]) -> bool:
         """As `set.issuperset`."""
-        return self._plain().issuperset(other)
+        return self._plain().issuperset(self._operand(other))
 
     def isdisjoint(self, other: Iterable[Any]) -> bool:
         """As `set.isdisjoint`."""
-        return self._plain().isdisjoint(other)
+        return self._plain().isdisjoint(self._operand(other))
+
+    def _operand(self, other: Iterable[Any]) -> Iterable[Any]:
+        if isinstance(other, set | frozenset):
+            return other
+        return list_from(other, self._recorder.types, self._path)
 
     def _plain(self) -> set[Any]:
         """The elements as the application's values. The caller must not change this set."""
@@ -430,20 +430,3 @@ MutableSequence.register(ListView)
 MutableSet.register(SetView)
 VIEWS[list] = ListView
 VIEWS[set] = SetView
-
-
-def _bounded_list(values: Iterable[Any], types: Types, path: Place) -> list[Any]:
-    """The values as a list, which must not be changed.
-
-    An endless iterator raises `TooLarge`, provided that ``types`` has a size limit.
-    """
-    if type(values) is list:
-        return values
-    remaining = iter(values)
-    wanted = _UNMEASURED_ITEMS
-    items = list(islice(remaining, wanted))
-    while len(items) == wanted:
-        types.check_size(items, path)
-        items += islice(remaining, wanted)
-        wanted *= 2
-    return items

@@ -34,6 +34,7 @@ from uuid import UUID
 from headwater.errors import ChangeRejected, PathItem, UnsupportedValue, format_path
 from headwater.state.drafts.dropped_fields import DraftObjects
 from headwater.state.drafts.loans import Loan, Loans, Place, at, pairs_of
+from headwater.state.drafts.operands import dict_from
 from headwater.state.model import Document
 from headwater.state.patch import REMOVE, SET
 from headwater.state.undo import MISSING, REFILL, Undo
@@ -302,6 +303,8 @@ class MapView(View):
         """The stored form of a key, or of an equal one in this map. Raises `UnsupportedValue`."""
         types = self._recorder.types
         target: dict[str, Any] = self._read()
+        if type(key) is str and len(key) > types.max_bytes:
+            types.check_size(key, self._path)
         stored = key if type(key) is str and key.isascii() else types.store_key(key, self._path)
         # In a dict, a member of a `StrEnum` or `IntEnum` and its value are the same key. But their
         # stored forms differ.
@@ -437,7 +440,8 @@ class MapView(View):
 
     def update(self, other: Any = (), /, **values: Any) -> None:
         """As `dict.update`. If any value is unsupported, nothing changes."""
-        given = dict(other, **values)  # first: iterating a generator may change the state
+        # First: iterating a generator may change the state.
+        given = dict_from(other, self._recorder.types, self._path) | values
         path = self._writable_path()
         target, recorder = self._target, self._recorder
         new = {}
@@ -461,10 +465,10 @@ class MapView(View):
             recorder.ops.append((SET, path, {}))
 
     def __or__(self, other: Any) -> dict[str, Any]:
-        return dict(self) | dict(other)
+        return dict(self) | dict_from(other, self._recorder.types, self._path)
 
     def __ror__(self, other: Any) -> dict[str, Any]:
-        return dict(other) | dict(self)
+        return dict_from(other, self._recorder.types, self._path) | dict(self)
 
     def __ior__(self, other: Any) -> MapView:
         self.update(other)

@@ -13,10 +13,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import sha256
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, NamedTuple, Protocol
 
 from headwater.errors import ChangeRejected, ConfigError, TooLarge, describe
+from headwater.state.input_limits import as_list, check_length
 from headwater.state.model import Document
 from headwater.state.runtime.child_reports import note_reports
 from headwater.state.runtime.entries import (
@@ -482,16 +483,16 @@ def note_failure(draft: RuntimeDraft, taken: Collection[int], max_attempts: int)
 
 def as_topics(topics: Iterable[Any]) -> frozenset[str]:
     """The names of topics that are given one by one, or in collections. Raises `ConfigError`."""
-    names: list[Any] = []
-    for topic in topics:
-        if isinstance(topic, list | tuple | set | frozenset):
-            names.extend(topic)
-        else:
-            names.append(topic)
+    return frozenset(chain.from_iterable(as_list(topics, "topics", _topic_names)))
+
+
+def _topic_names(given: object) -> list[str]:
+    names = given if isinstance(given, list | tuple | set | frozenset) else (given,)
     for name in names:
         if not isinstance(name, str):
             raise ConfigError(f"topic must be a string, not {describe(name)}")
-    return frozenset(map(str.__str__, names))  # unlike str(), this gives an enum member's value
+        check_length(name, "topic")
+    return list(map(str.__str__, names))  # unlike str(), this gives an enum member's value
 
 
 def _first(messages: Iterator[StoredMessage], limit: int | None) -> list[StoredMessage]:

@@ -525,7 +525,4 @@ def as_selector(labels: object) -> dict[str, str | None]:
 
 
 def _label_text(value: object, name: str) -> str:
-    text = str(value) if type(value) is int else as_id(value, name)
-    if len(text) > _LONGEST_LABEL:
-        raise ConfigError(f"{name} has {len(text)} characters; the limit is {_LONGEST_LABEL}")
-    return text
+    return as_id(str(value) if type(value) is int else value, name, _LONGEST_LABEL)

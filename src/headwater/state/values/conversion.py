@@ -30,6 +30,7 @@ from headwater.errors import (
     UnsupportedValue,
     format_path,
 )
+from headwater.state.input_limits import as_list
 from headwater.state.values import objects, tags
 from headwater.state.values.class_plans import builder_of
 from headwater.state.values.codec import MAX_DEPTH, SCALARS, TOO_DEEP, copy_and_pack, pack, unpack
@@ -110,7 +111,7 @@ class Types:
         self._accepts_any = False
         self._accepts_subclasses = False
         self._is_strict = False
-        items = [named] if isinstance(named, Mapping) else named
+        items = [named] if isinstance(named, Mapping) else as_list(named, "types")
         for item in items:
             self._add_named(item)
 

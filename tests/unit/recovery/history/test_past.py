@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import pickle
+from dataclasses import asdict, replace
 
 import pytest
 from confluent_kafka import Message
@@ -17,6 +18,8 @@ from headwater.recovery.history.snapshots import last_of_each, newest_first
 from headwater.state.diff import diff
 from headwater.state.model import Document, new_document, state_hash
 from headwater.state.patch import SET, encode_patch, whole_patch
+from headwater.state.values import codec
+from headwater.state.values.conversion import Types
 from streams.snapshots.strategy import ChainLength, Outweigh, SnapshotStrategy
 from tests.property.strategies import examples
 from tests.support.compaction import Author
@@ -327,6 +330,40 @@ def test_snapshots_are_listed_with_the_state_that_they_lead_to() -> None:
         if info.changes is not None:
             assert info.changes.new_messages
     assert {"full", "incremental"} == {info.kind for info in found}
+
+
+def test_a_listing_decodes_messages_only_when_they_are_read(monkeypatch) -> None:
+    """Neither those of a full snapshot, nor those of an increment."""
+    rig, author, sizes = Rig(ChainLength(longest=2)), Author("a"), []
+    rig.add(author, author.claim(), author.say("1" * 5000))
+    rig.add(author, author.say("2" * 5000), author.raw("CHANGE", b"\x91\x93"))
+    past, decode = MemoryLog(rig, author.key).past(), codec._decode
+    monkeypatch.setattr(codec, "_decode", lambda data: sizes.append(len(data)) or decode(data))
+    increment, full = newest_first(past)
+    assert (full.status, increment.status, increment.error) == ("busy", "busy", None)
+    assert increment.changes.description.endswith("1 new message")
+    assert max(sizes) < 100
+
+    messages = increment.changes.new_messages
+    plain = (Truth.of(rig, author.key).documents[2]["messages"][-1],)
+    assert messages == plain == messages and repr(messages) == repr(plain)
+    assert pickle.loads(pickle.dumps(increment)) == increment
+    assert asdict(increment)["changes"]["new_messages"] == plain
+    types = Types.any()
+    assert types.load(types.store(increment)[0]) == increment
+
+
+def test_a_listing_names_a_damaged_snapshot_and_those_after_it() -> None:
+    """They have no status."""
+    rig, author = Rig(ChainLength(longest=5)), Author("a")
+    rig.add(author, author.claim(), author.say("1"))
+    for text in "23":
+        rig.add(author, author.say(text))
+    log = MemoryLog(rig, author.key)
+    offset = log.past().entry.snapshots[1].offset
+    log.broken = {offset: rig.value(offset)[:-1] + b"!"}
+    found = [(info.status, "checksum" in (info.error or "")) for info in newest_first(log.past())]
+    assert found == [(None, True), (None, True), ("busy", False)]
 
 
 def test_of_each_session_the_last_are_listed() -> None:
