@@ -166,6 +166,9 @@ class TooLarge(TerminalError):
     Notes:
     - A value above ``max_state_bytes`` is refused when you assign it, before it is copied. The
       whole state is checked when the change ends.
+    - An iterator may yield a million items, as in ``extend`` or ``update``. Pass a list for more.
+      In other calls, a longer one raises ``ConfigError``, as does an id, name or key of over a
+      million characters.
     - If a value refers to one list several times, each occurrence is stored and counted. Messages,
       results of effects and checkpoint metadata are measured in the same way.
     - Repeated references, counted at 12 bytes per item, may add 1 GiB in ``headwater.plain``,

@@ -84,6 +84,15 @@ def test_claims_transactions_large_changes_restores_and_deletion(hw, other):
     assert live[1].restarted and live[-1].deleted
 
 
+def test_a_missed_change_that_is_too_large_is_not_joined(hw, other, monkeypatch):
+    with hw.agent("missed") as agent:
+        append(agent, 1)
+        append(agent, "x" * 2_000_000)
+    monkeypatch.setattr("headwater.client.watches._MISSED_BYTES", 1_000_000)
+    monkeypatch.setattr("headwater.client.watches.json_patch", pytest.fail)
+    assert [(each.version, each.reset) for each in first(other, "missed", 1)] == [(2, True)]
+
+
 def test_a_new_agent_shows_nothing_of_a_deleted_one(hw):
     with hw.agent("again", claim=None) as agent:
         append(agent, "secret")

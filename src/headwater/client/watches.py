@@ -38,6 +38,7 @@ from headwater.recovery.history.past import Missing
 from headwater.recovery.history.time_travel import past_of
 from headwater.state.diff import diff
 from headwater.state.json_patch import json_patch, replacing
+from headwater.state.model import Document
 from headwater.state.patch import BASIC_FORMAT, decode_patch, patch_format
 from headwater.state.runtime.lifecycle import outcome_of
 
@@ -282,12 +283,18 @@ class StateWatch(Watch[WatchedState]):
 
 
 class UpdateWatch(Watch[Update]):
-    """The changes after a version."""
+    """The changes after a version. ``select`` picks the part of a state that a reset has."""
 
     def __init__(
-        self, context: Context, agent_id: str, timeout: timedelta | None, after: int | str
+        self,
+        context: Context,
+        agent_id: str,
+        timeout: timedelta | None,
+        after: int | str,
+        select: Callable[[Document], Document] = dict,
     ) -> None:
         super().__init__(context, agent_id, timeout)
+        self._select = select
         self._after = as_count(after, "after")
         if self._after < 0:
             raise ConfigError(f"after={after!r} is not a version; 0 is before the first change")
@@ -300,11 +307,12 @@ class UpdateWatch(Watch[Update]):
             with suppress(Missing, Unprovable):  # the events were deleted
                 missed = [] if found.version == self._after else self._missed(found)
         self._seen(found.partition, found.next_offset)
-        self._ready += [_whole(found.agent)] if missed is None else missed
+        self._ready += [self._whole(found.agent)] if missed is None else missed
 
     def _missed(self, found: Recovered) -> list[Update] | None:
         """The updates up to ``found``; None if they are too many, or do not lead there."""
-        recovery, missed, size_bytes = self._recovery, [], 0
+        recovery, missed = self._recovery, []
+        size_bytes = parts_bytes = 0
         point = past_of(recovery, self._agent_id).before(self._after)
         agent, span = point.agent, (point.next_offset, found.next_offset)
         if found.next_offset - point.next_offset > _MISSED_RECORDS:
@@ -315,6 +323,10 @@ class UpdateWatch(Watch[Update]):
                 change, admission = recovery.fold(agent, event)
             except UndecodableRecord:
                 continue
+            if change.kind == "PART" and agent.head.version >= self._after:
+                parts_bytes += len(change.patch)
+                if parts_bytes > _MISSED_BYTES:  # before their change is joined and decoded
+                    return None
             if admission is not Admission.ADMITTED:
                 continue
             update = self._update(before, agent, change)
@@ -355,7 +367,7 @@ class UpdateWatch(Watch[Update]):
         if head.deleted:
             return made(patch=[], deleted=True)
         if change.kind == "RESTORE" or head.version == 1:
-            return _whole(agent)
+            return self._whole(agent)
         if not change.patch or agent.inapplicable != before.inapplicable:
             ops = []
         elif patch_format(change.patch) == BASIC_FORMAT:
@@ -364,7 +376,6 @@ class UpdateWatch(Watch[Update]):
             ops = diff(before.document, agent.document, data_format=BASIC_FORMAT)
         return made(patch=json_patch(ops), restarted=restarted)
 
-
-def _whole(agent: FoldedAgent) -> Update:
-    head, patch = agent.head, replacing(agent.document)
-    return Update(agent_id=head.agent_id, version=head.version, patch=patch, reset=True)
+    def _whole(self, agent: FoldedAgent) -> Update:
+        head, patch = agent.head, replacing(self._select(agent.document))
+        return Update(agent_id=head.agent_id, version=head.version, patch=patch, reset=True)

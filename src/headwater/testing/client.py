@@ -170,12 +170,8 @@ class MemoryClient(Client):
     def _result(self, agent_id: IdLike, timeout: DurationLike | None) -> Any:
         return _SteppedResult(self._fleet, super()._result(agent_id, timeout))
 
-    def _watch(
-        self, agent_id: IdLike, after: int | str | None, timeout: DurationLike | None, ends: bool
-    ) -> Any:
-        return _SteppedWatch(
-            self._fleet, super()._watch(agent_id, after, timeout, ends), self._check
-        )
+    def _watch(self, *arguments: Any, **options: Any) -> Any:
+        return _SteppedWatch(self._fleet, super()._watch(*arguments, **options), self._check)
 
     def _state_items(self, request: StatesRequest) -> Items:
         return memory_items(self._fleet, request, self._check_open)

@@ -284,7 +284,8 @@ class CallerAgents:
 
     async def _updates(self, url_id: str, after: int, is_old: bool) -> AsyncGenerator[Update]:
         """Patches apply to stored states, so readers get resets until an upgrade is stored."""
-        watch, sent = self._hw.watch(self._agent_id(url_id), after=after, until_finished=True), 0
+        select, sent = self._exposed.shown.select, 0
+        watch = aiter(self._hw.client._watch(self._agent_id(url_id), after, None, True, select))
         async with aclosing(cast("AsyncGenerator[Update]", watch)) as updates:
             async for update in updates:
                 if update.version <= sent:
@@ -294,7 +295,7 @@ class CallerAgents:
                 ):
                     found = await in_thread(self._upgraded, url_id)
                     is_old, sent = found.upgraded_from is not None, found.version
-                    whole = replacing(found.agent.document)
+                    whole = replacing(select(found.agent.document))
                     update = replace(update, version=sent, patch=whole, reset=True)
                 yield update
 

@@ -46,7 +46,14 @@ class ShownFields:
 
     def state(self, document: Document) -> Any:
         """The shown fields, as tagged JSON."""
-        return _projected(json_value({name: document[name] for name in self._tree}), self._tree)
+        return _projected(json_value(self.select(document)), self._tree)
+
+    def select(self, document: Document) -> Document:
+        """A document without the entries of maps that are not shown, which then need no conversion
+        to JSON. Objects stay whole.
+        """
+        selected: Document = _selected(document, self._tree)
+        return selected
 
     def patch(self, operations: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
         """The operations on shown fields, and the shown part of a value that contains such."""
@@ -62,6 +69,12 @@ class ShownFields:
         for key in keys:
             tree = None if tree is None else tree.get(key, {})
         return tree
+
+
+def _selected(stored: Any, tree: _Tree) -> Any:
+    if tree is None or type(stored) is not dict:
+        return stored
+    return {key: _selected(each, tree[key]) for key, each in stored.items() if key in tree}
 
 
 def _projected(value: Any, tree: _Tree) -> Any:

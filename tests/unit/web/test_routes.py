@@ -25,6 +25,7 @@ from headwater import ConfigError, Done, Failed, HostedAgent, Migrations, Wait
 from headwater.client.internals import use_migrations
 from headwater.ext.langgraph import HostedGraph
 from headwater.lifecycle.queries.finder import _common
+from headwater.state import json_patch
 from headwater.state.values.codec import MAX_DEPTH
 from headwater.testing import Harness
 from headwater.web import Caller, Exposed, WebAction, WebLimits, app, bearer, owner_of
@@ -295,6 +296,20 @@ def test_many_values_pass_a_before_validator_and_are_still_checked_strictly(clie
     web.put("/Desk/1", headers=JSON)
     assert post(web, "/Desk/1/messages/any", ["2027-01-01"] * 200).status_code == 202
     assert post(web, "/Desk/1/messages/idle", ["1"] * 200).status_code == 422
+
+
+def test_a_field_that_is_not_shown_is_not_converted(client, harness, monkeypatch):
+    exposed = Exposed(Desk, task=None, topics={"say": str}, show=["data.stage"])
+    web, converted, convert = client(kinds=[exposed]), [], json_patch.json_value
+    web.put("/Desk/1", headers=JSON)
+    post(web, "/Desk/1/messages/say", "bye")
+    with harness.hw.agent(exposed.agent_id("a", "1")) as agent, agent.change() as state:
+        state.data.update(stage="end", notes=["hidden"])
+    monkeypatch.setattr(json_patch, "json_value", lambda v: converted.append(v) or convert(v))
+    shown = {"data": {"stage": "end"}}
+    assert web.get("/Desk/1").json()["state"] == shown
+    assert events(web.get("/Desk/1/events?after=999"))[0][1]["patch"][0]["value"] == shown
+    assert converted and "hidden" not in str(converted) and "bye" not in str(converted)
 
 
 def test_a_bearer_needs_the_whole_token(client):
