@@ -12,11 +12,12 @@ from headwater.state.drafts.loans import Place
 from headwater.state.input_limits import MOST_ITEMS, too_many_items
 from headwater.state.values.conversion import Proxy, Types, shown_path
 from headwater.state.values.scalars import Refused
-from headwater.state.values.sizes import flat_size
+from headwater.state.values.sizes import room_after
 
 _IN_MEMORY = (list, tuple, set, frozenset, dict, Proxy)
 _FIRST_BATCH, _LARGEST_BATCH = 8, 256
 """Items are measured in batches. The first ones are small, because each item may be huge."""
+_SMALL_BATCH_BYTES = 1 << 20
 
 
 def list_from(values: Iterable[Any], types: Types, path: Place, count: int = 0) -> list[Any]:
@@ -48,13 +49,13 @@ def _read_into(items: Any, values: Any, types: Types, path: Place, count: int = 
     most = max(count, MOST_ITEMS) if count <= types.max_bytes else MOST_ITEMS
     add = items.update if type(items) is dict else items.extend
     remaining, wanted = iter(values), _FIRST_BATCH
-    read = unchecked_bytes = 0
+    read, unchecked_room = 0, types.max_bytes // 2
     while len(batch := list(islice(remaining, wanted))) == wanted:
         add(part := type(items)(batch))
-        unchecked_bytes += _estimated_size(part, types)
-        if unchecked_bytes > types.max_bytes // 4:
+        unchecked_room -= _estimated_size(part, types)
+        if unchecked_room < 0:  # estimates may be too low, so the checks begin early
             types.check_size(items, path)
-            unchecked_bytes = 0
+            unchecked_room = types.max_bytes // 4
         read += wanted
         if read > most:
             raise _endless(types, path)
@@ -65,8 +66,8 @@ def _read_into(items: Any, values: Any, types: Types, path: Place, count: int = 
 
 
 def _estimated_size(part: Any, types: Types) -> int:
-    if (size_bytes := flat_size(part)) >= 0:
-        return size_bytes
+    if (room := room_after(part, _SMALL_BATCH_BYTES, 0)) >= 0:  # faster, for plain values
+        return _SMALL_BATCH_BYTES - room
     measure = types.new_measure()
     try:
         measure.add(part, 0)
