@@ -26,7 +26,7 @@ def as_list(
 ) -> list[Any]:
     """The items of an argument, each converted as it is read. Raises :class:`ConfigError`."""
     items = values if convert is None else map(convert, values)
-    if isinstance(values, Sized) and not isinstance(values, range):
+    if not isinstance(values, range) and isinstance(values, Sized):
         return list(items)
     read = list(islice(items, MOST_ITEMS + 1))
     if len(read) > MOST_ITEMS:

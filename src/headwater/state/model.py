@@ -199,7 +199,7 @@ def state_on_demand(agent_id: str, document: Document, types: Types) -> AgentSta
     stored = {name: value for name, value in document.items() if type(value) not in SCALARS}
     for name in stored:
         delattr(state, name)
-    state._uncopied = _Uncopied(stored, types)
+    state._uncopied = _Uncopied(stored, types)  # type: ignore[misc]  # an inherited slot
     return state
 
 

@@ -19,7 +19,8 @@ from headwater.state.drafts import operands
 from headwater.state.drafts.draft import Recorder
 from headwater.state.values.conversion import Types
 from headwater.testing import Harness
-from headwater.web import Exposed, app
+from headwater.web import Exposed
+from headwater.web.routes import build_app
 
 MOST = 1000
 LIMIT = 1 << 20
@@ -133,7 +134,7 @@ def test_a_view_takes_an_iterator_up_to_the_limit_and_more_of_known_length():
         ("idle", lambda hw, items: hw.agents(status=items)),
         ("a", lambda _, items: headwater.Wait(items)),
         ("data", lambda _, items: Exposed(Waiting, show=items)),
-        (None, lambda hw, items: app(lambda: hw, items, authorize=print)),
+        (None, lambda _, items: build_app(items, None)),
         (int, lambda _, items: Types(items)),
         (int, lambda _, items: Harness(types=items)),
         (int, lambda _, items: headwater.connect(types=items)),
