@@ -35,10 +35,11 @@ class LifeStatus(StrEnum):
     - Only nodes know that a kind has ``max_running``. So while no node runs the kind, a new agent
       in its queue is ``pending`` instead of ``waiting``.
     - ``hw.status`` loads no state, except just after a restore or during an upgrade. It reads the
-      index, the newest 1,000 records of one partition of ``routes``, and the last 4 s of the owner's partition of ``heartbeats``: up to a minute, if
-      the owner has so many waiting agents that it lists them in turn. For an agent without a recent
-      route, the log tells the status. The call reads that partition of ``routes`` whole only if a
-      node has given the agent back, or no compactor has written the index's lists.
+      index, the newest 1,000 records of one partition of ``routes``, and the last 4 s of the
+      owner's partition of ``heartbeats``: up to a minute, if the owner has so many waiting agents
+      that it lists them in turn. For an agent without a recent route, the log tells the status. The
+      call reads that partition of ``routes`` whole only if a node has given the agent back, or no
+      compactor has written the index's lists.
     """
 
     PENDING = "pending"
