@@ -60,19 +60,19 @@ class Chain:
         self.sequence = 0
         self.version = 0
 
-    def claim(self) -> bytes:
+    def claim(self, at_ms: int = START_MS) -> bytes:
         """The record that takes ownership."""
-        record = self._encoder.claim(START_MS)
+        record = self._encoder.claim(at_ms)
         self.hash = hash_after_claim(self.hash, record_digest(record))
         self.sequence += 1
         return record
 
-    def change(self, patch: bytes) -> bytes:
-        """A change by a packed patch."""
+    def change(self, patch: bytes, at_ms: int = 0) -> bytes:
+        """A change by a packed patch, by default a second after the record before it."""
         self.version += 1
         sequence = self.sequence + 1
         record = self._encoder.record(
-            "CHANGE", self.hash, sequence, patch, START_MS + sequence * 1000
+            "CHANGE", self.hash, sequence, patch, at_ms or START_MS + sequence * 1000
         )
         self.hash = record_digest(record)
         self.sequence += 1
@@ -102,14 +102,21 @@ class Feeder:
         self._topic = topic
         self._failed = 0
 
-    def send(self, events: Sequence[Event]) -> None:
-        """Write ``events`` in their order; an error is raised, nothing is left in flight."""
+    def send(self, events: Sequence[Event], at_ms: int = 0) -> None:
+        """Write ``events`` in their order, with the timestamp ``at_ms`` or else the present one. An
+        error is raised, nothing is left in flight.
+        """
         produce, poll = self._producer.produce, self._producer.poll
         for partition, key, value in events:
             while True:
                 try:
                     produce(
-                        self._topic, value, key, partition=partition, on_delivery=self._delivered
+                        self._topic,
+                        value,
+                        key,
+                        partition,
+                        on_delivery=self._delivered,
+                        timestamp=at_ms,
                     )
                     break
                 except BufferError:

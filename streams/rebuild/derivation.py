@@ -1,4 +1,4 @@
-"""Derives the tables of one partition after the other into a spool, and verifies each state."""
+"""Derives the tables of a partition into a staging file, and verifies each state."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from headwater.kafka.topics.positions import PositionCheck
 from headwater.log.fold import FoldedAgent
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.snapshots.reader import SnapshotReader
-from headwater.upgrade.spool import Spool
 
 from .evidence import ReplayEvidence
 from .installation import Installation
@@ -21,6 +20,7 @@ from .salvage import SalvagedState, salvage
 from .scratch import ScratchStore, scratch_store
 from .scratch_loader import load_backup, load_checkpoints, load_letters, load_skips
 from .sources import PartitionEvents
+from .staged_log import StagingFile
 from .staged_partition import StagedPartition, stage
 from .table_replay import TableReplay
 
@@ -29,11 +29,13 @@ from .table_replay import TableReplay
 class DerivedPartition:
     """The ``staged`` records, which verify so many ``agents`` after so many ``replayed`` events.
 
-    The events in ``gap`` are lost. The ids in ``salvaged`` lack changes, and are blocked. These are
+    The replay began at offset ``start``, and the events ``end`` at that offset. The events in
+    ``gap`` are lost. The ids in ``salvaged`` lack changes, and are blocked. These are
     ``unprovable``, as are damaged ones. The ``uncertain`` ones may lack changes.
     """
 
-    events: PartitionEvents
+    start: int
+    end: int
     staged: StagedPartition
     history: PartitionHistory
     gap: tuple[int, int] | None
@@ -59,24 +61,25 @@ class TableDerivation:
     """Replays the present events of ``target``, and starts from ``archive`` where it has to."""
 
     def __init__(
-        self, target: Installation, archive: Archive | None, advance: Callable[[str], None]
+        self,
+        target: Installation,
+        archive: Archive | None,
+        file: StagingFile,
+        advance: Callable[[str], None],
     ) -> None:
-        self._target, self._archive, self._advance = target, archive, advance
+        self._target, self._archive, self._file, self._advance = target, archive, file, advance
 
-    def run(self, spool: Spool) -> list[DerivedPartition]:
-        """Derive all partitions."""
-        target = self._target
-        topic = target.committed.topic("events")
-        return [self._derive(PartitionEvents(topic, p), spool) for p in range(target.partitions)]
-
-    def _derive(self, events: PartitionEvents, spool: Spool) -> DerivedPartition:
-        target, number, warnings = self._target, events.partition, list[str]()
+    def derive(self, number: int) -> DerivedPartition:
+        """Derive one partition."""
+        target, warnings = self._target, list[str]()
+        events = PartitionEvents(target.committed.topic("events"), number)
         self._show(events, "reading")
         is_index_recent = target.check_events(number) >= events.first and not target.was_interrupted
         with scratch_store(target.config, events) as store:
-            gap, history = self._load(store, warnings.append), PartitionHistory(store)
+            gap, history = self._load(store, warnings.append), PartitionHistory()
+            start = store.position.next_offset
             if gap or self._forks(store):
-                history.read()
+                history.read(store)
             evidence = ReplayEvidence(store, target.partitions, history, have_gap=bool(gap))
             replay = self._replay(store, evidence, gap, warnings.append)
             self._show(events, "proving the states")
@@ -86,8 +89,9 @@ class TableDerivation:
             for name in reasons:
                 evidence.block(name.encode())
             found = DerivedPartition(
-                events=events,
-                staged=stage(store, spool, target.partitions, replay.last),
+                start=start,
+                end=events.end,
+                staged=stage(store, self._file, target.partitions, replay.last),
                 history=history,
                 gap=gap,
                 replayed=replay.replayed,

@@ -16,12 +16,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from functools import partial
+from itertools import batched
 
 from msgspec.structs import replace
 
 from headwater.backup.pin import BACKUP_KEY, BackupPin, encode_pin
 from headwater.backup.restore.exclusive import running_process
 from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.threads import together
 from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import Conflict, TopicsReplaced, UndecodableRecord
@@ -55,6 +58,7 @@ from headwater.log.snapshots.index_lists import decode_rows
 from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 from headwater.upgrade.lock import UpgradeLock
 from headwater.upgrade.spool import LogRecord
+from headwater.upgrade.stopped import TAKEOVERS_AT_ONCE
 from headwater.upgrade.topic_set import Ranges, TopicSet
 from headwater.wire import OLDEST_FORMAT, codec
 
@@ -179,7 +183,7 @@ class Installation:
     ) -> None:
         """Raise :class:`ConfigError` unless the brokers will take these records."""
         sizes = {
-            name: max(getattr(part, name.removeprefix("dead-")).largest_bytes() for part in staged)
+            name: max(getattr(part, name.removeprefix("dead-")).largest_bytes for part in staged)
             for name in (*TABLES, "checkpoints", "dead-letters")
         }
         sizes["index"] = max(sizes["index"], _PAGE_BYTES)
@@ -209,21 +213,33 @@ class Installation:
         skips = (
             (p.number, LogRecord(0, 0, s.key, encode_skip(s))) for p in staged for s in p.skips
         )
-        self.topics.append("checkpoints", skips)
+        TopicSet(self.config, lock.check).append("checkpoints", skips)
         self._empty_tables(lock)
-        there = TopicSet(self.config, _paced_check(lock))
+        there = TopicSet(self.config, paced_check(lock))
         _complete_others(staged, there, pins)
         self._write_snapshots(staged, there, advance)
         crash_point("rebuild.snapshots_written")
         with closing(Readers(self.config, self.partitions)) as readers:
-            for part in staged:
-                advance(f"writing the index: partition {part.number + 1} of {self.partitions}")
-                store = KafkaStore(self.config, part.number, readers, lambda _: lock.check())
-                with closing(store):
-                    _write_index(store, part)
-                crash_point("rebuild.index_written")
+            for group in batched(staged, TAKEOVERS_AT_ONCE, strict=False):
+                self._write_indexes(group, readers, lock, advance)
         binding.check_positions(self.config, self.partitions)
         self._set_layout(lock, is_rebuilding=False)
+
+    def _write_indexes(
+        self,
+        staged: Sequence[StagedPartition],
+        readers: Readers,
+        lock: UpgradeLock,
+        advance: Callable[[str], None],
+    ) -> None:
+        def write(part: StagedPartition) -> None:
+            store = KafkaStore(self.config, part.number, readers, lambda _: lock.check())
+            with closing(store):
+                _write_index(store, part)
+            crash_point("rebuild.index_written")
+
+        advance(f"writing the index: partition {staged[0].number + 1} of {self.partitions}")
+        together(*(partial(write, part) for part in staged))
 
     def _empty_tables(self, lock: UpgradeLock) -> None:
         """One after the other, so that a refusal which no trial has shown leaves the second."""
@@ -271,7 +287,7 @@ class Installation:
         there.fill("snapshots", ranges, records())
 
 
-def _paced_check(lock: UpgradeLock) -> Callable[[], None]:
+def paced_check(lock: UpgradeLock) -> Callable[[], None]:
     """With slow brokers each check renews the lease, which must not happen for each record."""
     checked_s = -math.inf
 

@@ -16,6 +16,7 @@ since the first rebuild.
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
@@ -25,16 +26,17 @@ from headwater.backup.pin import read_pin
 from headwater.backup.restore.losses import Losses
 from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
+from headwater.errors import ConfigError
 from headwater.log.messages.inboxes import is_inbox
-from headwater.upgrade.lock import locked
-from headwater.upgrade.spool import open_spool
+from headwater.upgrade.lock import UpgradeLock, locked
 from headwater.upgrade.stopped import abort_transactions
 
-from .derivation import DerivedPartition, TableDerivation
-from .installation import Installation
+from .derivation import DerivedPartition
+from .installation import Installation, paced_check
 from .mend_plan import MendingPlan
 from .notes import append_events
-from .sources import backup_of, last_location, mark_backups
+from .sources import BackupSearch, backup_of, last_location, mark_backups
+from .workers import started_workers
 
 LEASE_S = 2.0
 """Of the lock that lets one rebuild run at a time."""
@@ -75,37 +77,42 @@ def rebuild(
     dry_run: bool = False,
     partial: bool = False,
     with_backup: bool = True,
+    workers: int = 1,
     advance: Callable[[str], None] = lambda text: None,
 ) -> RebuiltTables:
     """Derive and verify both tables, and replace them if they are whole or ``partial`` is set.
+
+    ``workers`` is the number of processes that replay partitions. With 1, this process does.
 
     Raises :class:`Conflict` if another process runs, :class:`TopicsReplaced` if more than the
     tables was lost, :class:`ConfigError` if the brokers would refuse the new tables, and the errors
     of a backup that is needed and cannot be read.
     """
     began_s = time.monotonic()
+    if workers < 1:
+        raise ConfigError(f"workers must be at least 1, not {workers}")
     with ExitStack() as stack:
         target = stack.enter_context(closing(Installation(config)))
         advance("checking that all processes have stopped")
         target.check_stopped()
+        # They import their modules while this process waits for the lock.
+        pool = stack.enter_context(started_workers(config, min(workers, target.partitions)))
         lock = None if dry_run else stack.enter_context(locked(config, LEASE_S, "rebuild"))
         if lock is not None:
             abort_transactions(config, target.partitions)
             target.close()  # another rebuild may have ended meanwhile
             target = stack.enter_context(closing(Installation(config)))
         pins = {p: pin for p in range(target.partitions) if (pin := read_pin(target.undecided, p))}
-        backups = config, pins.values(), target.cluster, set(target.identities)
+        search = BackupSearch(list(pins.values()), target.cluster, set(target.identities))
         needs_backup = with_backup and any(target.firsts)
-        archive = stack.enter_context(backup_of(*backups)) if needs_backup else None
-        derivation, files = (
-            TableDerivation(target, archive, advance),
-            stack.enter_context(ExitStack()),
-        )
-        parts, plan = derivation.run(files.enter_context(open_spool(config))), None
+        archive = stack.enter_context(backup_of(config, search)) if needs_backup else None
+        backup = None if archive is None else (search, archive)
+        derive = functools.partial(pool.derive, target, backup, _while_locked(lock, advance))
+        parts, plan = derive(), None
         if any(part.is_damaged for part in parts):
             advance("looking for what is lost")
             plan = MendingPlan(target, archive, parts)
-        result = _findings(parts, plan, has_backup=archive is not None)
+        result = _findings(target, parts, plan, has_backup=archive is not None)
         result.refused = _refusal(target, result, partial, last_location(pins.values()))
         if partial or result.refused is None:  # also before it advises deleting a table
             staged, mend_bytes = [part.staged for part in parts], plan.largest_bytes if plan else 0
@@ -114,24 +121,42 @@ def rebuild(
             target.check_unchanged()
             crash_point("rebuild.proved")
             if target.forks or not result.is_whole:
-                target.forks.add(tuple(part.events.end for part in parts))
+                target.forks.add(tuple(part.end for part in parts))
             for events in plan.steps() if plan else ():
                 target.begin(lock)
                 append_events(target.config, events, lock.check)
             if plan and plan.events:
-                files.close()
-                parts = derivation.run(files.enter_context(open_spool(config)))
+                parts = derive()
                 result.unprovable = {n: why for p in parts for n, why in p.unprovable.items()}
                 target.check_limits([part.staged for part in parts], lambda _: None)
             target.replace_tables([part.staged for part in parts], pins, lock, advance)
             result.replaced = True
-            result.warnings += mark_backups(*backups)
+            result.warnings += mark_backups(config, search)
     result.seconds = time.monotonic() - began_s
     return result
 
 
+def _while_locked(
+    lock: UpgradeLock | None, advance: Callable[[str], None]
+) -> Callable[[str], None]:
+    """Like ``advance``, but it raises once the lock is lost, which ends a replay early."""
+    if lock is None:
+        return advance
+    check = paced_check(lock)
+
+    def checked(text: str) -> None:
+        advance(text)
+        check()
+
+    return checked
+
+
 def _findings(
-    parts: Sequence[DerivedPartition], plan: MendingPlan | None, *, has_backup: bool
+    target: Installation,
+    parts: Sequence[DerivedPartition],
+    plan: MendingPlan | None,
+    *,
+    has_backup: bool,
 ) -> RebuiltTables:
     result = RebuiltTables(partitions=len(parts), losses=plan.losses if plan else Losses())
     why = "this backup lacks them" if has_backup else "no backup was read"
@@ -139,7 +164,7 @@ def _findings(
         result.agents += part.agents
         result.events += part.replayed
         result.snapshots += part.staged.snapshots.end - 1
-        if has_backup and part.events.first > 0:
+        if has_backup and target.firsts[number] > 0:
             result.from_backup.append(number)
         result.warnings += part.warnings
         result.uncertain += [name for name in part.uncertain if not is_inbox(name)]
@@ -148,7 +173,7 @@ def _findings(
         if part.gap is not None:
             offsets = f"offsets {part.gap[0]} to {part.gap[1] - 1}"
             result.gaps.append(
-                f"{part.events.topic.name}[{number}]: {offsets} were deleted, and {why}"
+                f"{target.config.topic('events')}[{number}]: {offsets} were deleted, and {why}"
             )
     for name in result.losses.lost:
         result.unprovable.pop(name, None)

@@ -41,9 +41,9 @@ class Junction(NamedTuple):
 
 
 class PartitionHistory:
-    """What the events that ``store`` has yet to replay say about earlier losses."""
+    """What a partition's events say about earlier losses."""
 
-    def __init__(self, store: ScratchStore) -> None:
+    def __init__(self) -> None:
         self.junctions: list[Junction] = []
         self.mends: set[bytes] = set()
         """The digests of the earlier rebuilds' mends."""
@@ -51,7 +51,6 @@ class PartitionHistory:
         """By agent, the offset and note of its last block, unless a repair has followed."""
         self.notes: list[RebuildNote] = []
         """Those of no agent."""
-        self._store = store
         self._claims: defaultdict[bytes, dict[int, tuple[int, bytes]]] = defaultdict(dict)
         """By agent and epoch, the offset and digest of each claim since its last other record."""
         self._deletions: defaultdict[bytes, list[Deletion]] = defaultdict(list)
@@ -65,9 +64,8 @@ class PartitionHistory:
         """Whether an earlier rebuild has mended the loss of these offsets."""
         return any(n.gap[0] <= start and end <= n.gap[1] for n in self.notes if n.gap)
 
-    def read(self) -> None:
-        """Read the events. Without a loss, there is nothing to find."""
-        store = self._store
+    def read(self, store: ScratchStore) -> None:
+        """Read the events that are yet to be replayed. Without a loss, there is nothing to find."""
         for key, value in store.checkpoints.items():
             if is_deletion_key(key):
                 self._deletions[key.partition(b"\0")[0]].append(decode_deletion(value))

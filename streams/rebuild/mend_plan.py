@@ -34,6 +34,7 @@ from .derivation import DerivedPartition
 from .installation import Installation
 from .notes import NotedEvent, RebuildNote, loss_notes, merged
 from .source_rewind import RewoundSource
+from .sources import PartitionEvents
 
 
 class MendingPlan:
@@ -148,8 +149,11 @@ class MendingPlan:
                 if newest := newest or earlier:
                     group = groups.get(name, GroupOffsets())
                     found[name.encode()] = RewoundSource(name, earlier, newest, group)
-            events = self._parts[number].events
-            for _, change in events.changes(0, events.end, found):
+            part = self._parts[number]
+            events = PartitionEvents(target.committed.topic("events"), number)
+            if archive and events.first:
+                events.extend_back(archive, part.start)
+            for _, change in events.changes(0, part.end, found):
                 if change.kind in ("CHANGE", "RESTORE"):
                     found[change.agent_id.encode()].take(ops_in(change.patch))
             sources |= found

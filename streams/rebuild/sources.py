@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Container, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain
+from typing import NamedTuple
 
 from confluent_kafka import Message
 
@@ -88,13 +89,25 @@ def last_location(pins: Collection[BackupPin]) -> str:
     return next((f" The last backup was written to {p.address}" for p in pins if p.address), "")
 
 
-@contextmanager
-def backup_of(
-    config: Config, pins: Collection[BackupPin], cluster: str, identities: Collection[int]
-) -> Iterator[Archive | None]:
-    """The configured backup, or else the one that ``pins`` name; None if there is neither. It must
-    be of these topics in ``cluster``, created at one of the times in ``identities``.
+class BackupSearch(NamedTuple):
+    """Which backups are ours: those of the topics in ``cluster`` that were created at one of the
+    times in ``identities``. The ``pins`` say where the last one is.
     """
+
+    pins: list[BackupPin]
+    cluster: str
+    identities: set[int]
+
+    def accepts(self, manifest: Manifest, config: Config) -> bool:
+        """Whether a backup is of these topics."""
+        is_here = (manifest.prefix, manifest.cluster_id) == (config.prefix, self.cluster)
+        return is_here and manifest.created_at in self.identities
+
+
+@contextmanager
+def backup_of(config: Config, search: BackupSearch) -> Iterator[Archive | None]:
+    """The configured backup, or else the one that the pins name; None if there is neither."""
+    pins = search.pins
     address = config.backup or next((pin.address for pin in pins if pin.address), None)
     if address is None and pins:
         raise ConfigError("the backup's address is not published: pass --from URL")
@@ -111,7 +124,7 @@ def backup_of(
                 f"old events were deleted, so the backup is needed, but {cause}. Mount it, or pass "
                 f"its location with --from URL.{last_location(pins)}"
             ) from error
-        if not _is_ours(manifest, config, cluster, identities):
+        if not search.accepts(manifest, config):
             raise ConfigError(
                 f"{without_password(address)} has the backup of other topics ({manifest.prefix}* "
                 f"in cluster {manifest.cluster_id}), which the events of {config.prefix}* do not "
@@ -120,20 +133,13 @@ def backup_of(
         yield archive
 
 
-def _is_ours(manifest: Manifest, config: Config, cluster: str, identities: Collection[int]) -> bool:
-    is_here = (manifest.prefix, manifest.cluster_id) == (config.prefix, cluster)
-    return is_here and manifest.created_at in identities
-
-
-def mark_backups(
-    config: Config, pins: Collection[BackupPin], cluster: str, identities: Collection[int]
-) -> Iterator[str]:
-    """Mark the known backups with any of these identities as outdated. Yields warnings."""
-    pinned = {pin.address for pin in pins}
+def mark_backups(config: Config, search: BackupSearch) -> Iterator[str]:
+    """Mark our known backups as outdated. Yields warnings."""
+    pinned = {pin.address for pin in search.pins}
     for address in sorted(filter(None, {config.backup, *pinned})):
         try:
             with open_tier(address, config, must_exist=True) as tier:
-                if _is_ours((archive := Archive(tier)).manifest(), config, cluster, identities):
+                if search.accepts((archive := Archive(tier)).manifest(), config):
                     archive.mark_outdated()
         except HeadwaterError as error:
             cause = str(error).partition("; ")[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import islice
 
 from msgspec.structs import replace
@@ -34,10 +35,11 @@ from headwater.log.snapshots.full_and_incremental import POSITION_KEY, decode_en
 from headwater.log.snapshots.index_lists import encode_rows
 from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 from headwater.log.snapshots.reader import SnapshotReader
-from headwater.upgrade.spool import Spool, SpooledLog
 
 from ..snapshots.index.derivation import rebuilt
 from .scratch import ScratchStore
+from .staged_log import StagedLog, StagedRecord, StagingFile
+from .table_replay import KEPT_AGENTS
 
 PORTION = 5_000
 """Agents, or other records, in one transaction."""
@@ -55,10 +57,10 @@ class StagedPartition:
     """
 
     number: int
-    snapshots: SpooledLog
-    index: SpooledLog
-    checkpoints: SpooledLog
-    letters: SpooledLog
+    snapshots: StagedLog
+    index: StagedLog
+    checkpoints: StagedLog
+    letters: StagedLog
     skips: list[Skip]
     position: bytes
     anchor: Anchor
@@ -87,30 +89,36 @@ class StagedPartition:
 
 
 def stage(
-    store: ScratchStore, spool: Spool, partitions: int, last_event: tuple[int, int]
+    store: ScratchStore, file: StagingFile, partitions: int, last_event: tuple[int, int]
 ) -> StagedPartition:
-    """Copy the live records into ``spool``, with their final offsets. Leaves out erased ones."""
-    number = store.events.partition
-    logs = {n: spool.new(n, number) for n in ("snapshots", "index", "checkpoints", "letters")}
-    places = NewOffsets(base=logs["snapshots"].append(wall_ms(), _HOLE_KEY, None) + 1)
+    """Copy the live records into ``file``, with their final offsets. Leaves out erased ones."""
+    places = NewOffsets(base=_HOLE + 1)
     relocation = Relocation(lambda offset: places.find(offset) or _HOLE, None, _HOLE)
+    snapshots = file.add(_snapshots(store, places, relocation))  # this fills `places`
+    return StagedPartition(
+        number=store.events.partition,
+        snapshots=snapshots,
+        index=file.add((0, *each) for each in _index(store, relocation, partitions)),
+        checkpoints=file.add((0, *each) for each in _checkpoints(store, places)),
+        letters=file.add((0, None, value) for _, value in store.letters.items(store.letters.added)),
+        skips=[skip for at, skip in store.skips.items() if at not in store.copied_skips],
+        position=store.index.get(POSITION_KEY),
+        anchor=Anchor(*last_event, snapshots.end),
+    )
+
+
+def _snapshots(
+    store: ScratchStore, places: NewOffsets, relocation: Relocation
+) -> Iterator[StagedRecord]:
+    yield wall_ms(), _HOLE_KEY, None
+    erased_below = lru_cache(KEPT_AGENTS)(store.erased_below)
     for each in store.snapshots.records:
-        if (value := each.value) and version_in(each.key) >= store.erased_below(each.key):
+        agent, _, _ = each.key.partition(b"\0")
+        if (value := each.value) and version_in(each.key) >= erased_below(agent):
             with suppress(*VERIFICATION_ERRORS):  # the proof reports it, if an agent needs it
                 value = value if is_chunk_key(each.key) else relocation.snapshot(value)
             places.offsets.append(each.offset)
-            logs["snapshots"].append(each.timestamp, each.key, value)
-    for name, records in (
-        ("index", _index(store, relocation, partitions)),
-        ("checkpoints", _checkpoints(store, places)),
-        ("letters", ((None, value) for _, value in store.letters.items(store.letters.added))),
-    ):
-        for record in records:
-            logs[name].append(0, *record)
-    anchor = Anchor(*last_event, logs["snapshots"].end)
-    position = store.index.get(POSITION_KEY)
-    skips = [skip for at, skip in store.skips.items() if at not in store.copied_skips]
-    return StagedPartition(number=number, skips=skips, position=position, anchor=anchor, **logs)
+            yield each.timestamp, each.key, value
 
 
 def _index(

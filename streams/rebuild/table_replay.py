@@ -1,8 +1,13 @@
-"""Folds a partition's events into a scratch store, with the compactor's accumulator and commits."""
+"""Folds a partition's events into a scratch store, with the compactor's accumulator and commits.
+
+Only memory limits a commit, as for a compactor with a backlog. So the cost does not depend on the
+time between an agent's changes. If a commit spans too long to leave its versions to their events,
+the planner writes them as increments.
+"""
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections.abc import Callable
 
 from confluent_kafka import Message
@@ -13,17 +18,13 @@ from headwater.kafka.offsets import offset_of
 from headwater.log.large_patches import PART_BYTES
 
 from ..snapshots.accumulator import ChangeAccumulator, Parked
-from ..snapshots.commit import Commit
+from ..snapshots.commit import Commit, span_ms_of
 from ..snapshots.offline import offline_settings
 from .scratch import ScratchStore
 
 COMMIT_BYTES = 16 << 20
 KEPT_AGENTS = 10_000
 _CACHE_BYTES = 32 << 20
-_COMMIT_MS = 60_000
-"""The longest span of event time in one commit. A commit may leave the versions within it to the
-events, and retention keeps events only for some minutes longer than versions.
-"""
 
 
 class TableReplay:
@@ -35,8 +36,8 @@ class TableReplay:
         self.replayed = 0
         self.last = -1, -1
         self._config, self._partitions, self._store = config, partitions, store
-        self._settings = offline_settings("rebuild", _CACHE_BYTES)
-        self._window = self._agents = 0
+        self._settings = offline_settings("rebuild", _CACHE_BYTES, span_ms_of(config))
+        self._newest_ms = self._agents = 0
         self._accumulator = self._new_accumulator()
         batches = store.events.batches(self._accumulator.next_offset, store.events.end)
         self._batches, self._fetched = filter(None, batches), list[Message]()
@@ -66,13 +67,12 @@ class TableReplay:
 
     def _take(self, batch: list[Message]) -> int:
         """Process the records that belong into the next commit; returns their number."""
-        if not self._accumulator.pending_events:
-            self._window = _window_of(batch[0])
-        accumulator, count = self._accumulator, bisect_right(batch, self._window, key=_window_of)
-        accumulator.take(batch[: count if accumulator.pending_events else max(count, 1)])
+        accumulator = self._accumulator
+        accumulator.take(batch)
         if taken := bisect_left(batch, accumulator.next_offset, key=offset_of):
             self.replayed += taken
             self.last = offset_of(batch[taken - 1]), batch[taken - 1].timestamp()[1]
+            self._newest_ms = max(self._newest_ms, *(e.timestamp()[1] for e in batch[:taken]))
         is_full = (
             accumulator.pending_bytes >= COMMIT_BYTES or accumulator.pending_agents >= KEPT_AGENTS
         )
@@ -81,8 +81,8 @@ class TableReplay:
         return taken
 
     def _commit(self) -> None:
-        """Snapshots and dead letters get the time of their events, as if there had been no loss."""
-        now_ms = min(self.last[1], wall_ms()) if self.last[1] > 0 else wall_ms()
+        """Snapshots get the time of the newest event so far: none is older than its changes."""
+        now_ms = min(self._newest_ms, wall_ms()) or wall_ms()
         batch = self._accumulator.harvest(now_ms)
         Commit(self._store.events.partition, self._store, self._settings, batch, now_ms).run()
         self._agents += len(batch.agents) + len(batch.records)
@@ -93,7 +93,3 @@ class TableReplay:
         store, policies = self._store, self._config.checkpoints
         place = store.events.partition, self._partitions
         return ChangeAccumulator(*place, store.take_over(), PART_BYTES, policies, replays=True)
-
-
-def _window_of(event: Message) -> int:
-    return event.timestamp()[1] // _COMMIT_MS

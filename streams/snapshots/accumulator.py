@@ -438,7 +438,7 @@ class ChangeAccumulator:
             start=pending.start,
             position=position,
             agents=[agent.harvest(position.next_offset) for agent in pending.agents],
-            dead_letters=[replace(letter, found_at=now_ms) for letter in pending.dead_letters],
+            dead_letters=[self._dated(letter, now_ms) for letter in pending.dead_letters],
             events=pending.events,
             refused=pending.refused,
             size_bytes=pending.size_bytes,
@@ -448,6 +448,12 @@ class ChangeAccumulator:
             is_complete=self._was_complete,
             began_at=pending.began_at,
         )
+
+    def _dated(self, letter: DeadLetter, now_ms: int) -> DeadLetter:
+        """In a replay, a letter keeps its event's time: an erasure covers only earlier letters."""
+        if self._replays and 0 < letter.found_at < now_ms:
+            return letter
+        return replace(letter, found_at=now_ms)
 
     def _changed_rows(self, dirty: list[Tracked]) -> Rows:
         """The rows to add to the index's lists, or to remove from them, with this harvest."""
@@ -780,7 +786,7 @@ class ChangeAccumulator:
             key=message.key(),
             value=message.value(),
             headers=header_pairs(message) if headers is None else headers,
-            found_at=0,  # set by `harvest`, which knows the time
+            found_at=message.timestamp()[1],  # see `_dated`
             whole=whole,
         )
         self._position.dead_letters += 1

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from headwater.concurrency.clock import wall_ms
+from headwater.config import Config
 from headwater.config.checkpoint_policy import CheckpointPolicies
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import Unprovable
@@ -31,7 +32,7 @@ from headwater.state.patch import SET
 from headwater.wire import codec
 
 from .checkpoints.policy import OFF
-from .planner import Limits, Planner, SnapshotDraft, SnapshotPlan
+from .planner import SPAN_MS, Limits, Planner, SnapshotDraft, SnapshotPlan
 from .proof import CommitReader
 from .store import SnapshotStore, encode_position
 from .strategy import SnapshotStrategy
@@ -81,6 +82,11 @@ class CommitSettings:
     node_id: str
     policies: CheckpointPolicies = OFF
     isolated: Container[str] = ()
+
+
+def span_ms_of(config: Config) -> int:
+    """`Limits.span_ms` for these settings: ``erase_within`` may shorten the grace period."""
+    return min(SPAN_MS, config.erase_step_ms // 10)
 
 
 class _DeferredSnapshot(NamedTuple):

@@ -45,11 +45,11 @@ from headwater.recovery.chains import SnapshotCache
 from .accumulator import ChangeAccumulator
 from .caches import CACHE_BYTES, CacheShares
 from .checkpoints.isolation import IsolatedNodes
-from .commit import CommitSettings, Counts
+from .commit import CommitSettings, Counts, span_ms_of
 from .idle import QUIET_S, EventWatch
 from .lag import Lag
 from .partition import LONG_S, LONGEST_S, SHORT_S, Bounds, CommitSlots, PartitionTask, Timing
-from .planner import SPAN_MS, Limits
+from .planner import Limits
 from .routes.reconciler import Reconciler
 from .store import KafkaStore, Readers, SnapshotStore
 from .strategy import Outweigh, SnapshotStrategy
@@ -145,7 +145,7 @@ class Compactor:
                 # Clients may be configured for larger states than this process.
                 full_bytes=MOST_STATE_BYTES,
                 increment_bytes=PART_BYTES,
-                span_ms=min(SPAN_MS, config.erase_step_ms // 10),
+                span_ms=span_ms_of(config),
             ),
             node_id=config.node_id,
             policies=config.checkpoints,

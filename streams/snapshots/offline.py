@@ -27,7 +27,7 @@ from headwater.recovery.chains import SnapshotCache
 
 from .accumulator import ChangeAccumulator
 from .commit import Commit, CommitSettings
-from .planner import Limits
+from .planner import SPAN_MS, Limits
 from .store import Committed, committed_in
 from .strategy import Outweigh
 
@@ -38,12 +38,12 @@ records again.
 """
 
 
-def offline_settings(node_id: str, cache_bytes: int) -> CommitSettings:
+def offline_settings(node_id: str, cache_bytes: int, span_ms: int = SPAN_MS) -> CommitSettings:
     """The settings for commits outside of a compactor."""
     return CommitSettings(
         strategy=Outweigh(),
         cache=SnapshotCache(cache_bytes),
-        limits=Limits(full_bytes=MOST_STATE_BYTES, increment_bytes=PART_BYTES),
+        limits=Limits(full_bytes=MOST_STATE_BYTES, increment_bytes=PART_BYTES, span_ms=span_ms),
         node_id=node_id,
     )
 

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
+from itertools import batched
+
+from headwater.concurrency.threads import together
 from headwater.config import Config
 from headwater.errors import Conflict, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
 from headwater.kafka.produce.writer import take_over_id
 
+TAKEOVERS_AT_ONCE = 16
+"""How many transactional producers start side by side, since each mostly waits."""
 _GROUPS = ("compactor", "backup", "detectors", "strategies", "insights")
 
 
@@ -37,5 +43,10 @@ def check_no_services(config: Config) -> None:
 
 def abort_transactions(config: Config, partitions: int) -> None:
     """Fence compactors and retention: their open transactions hide the records behind them."""
-    for name in ("retention", *(f"compactor-{number}" for number in range(partitions))):
+
+    def fence(name: str) -> None:
         take_over_id(config, config.prefix + name, "events", f"fencing {name}").close()
+
+    names = ["retention", *(f"compactor-{number}" for number in range(partitions))]
+    for group in batched(names, TAKEOVERS_AT_ONCE, strict=False):
+        together(*(partial(fence, name) for name in group))

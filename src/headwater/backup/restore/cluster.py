@@ -7,7 +7,7 @@ finally the derived routes. So no record ever refers to a missing one. After a c
 restore again: its records replace the earlier ones, which have the same keys.
 
 - Each agent gets its version, chain hash and state hash back, in topics with the backup's number of
-  partitions. A read of a time before the restore returns the newest snapshot of that time.
+  partitions. Versions that were replaced before the restore can be read by number, not by time.
 - A restore, even a dry run, is refused while a service sends heartbeats under the target prefix.
 - If the target's ``index`` was ever written to, the restore fences the compactors, and needs the
   right to their transactional ids.

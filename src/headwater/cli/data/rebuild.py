@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import click
 
 from headwater.cli import apps
@@ -12,6 +14,7 @@ from headwater.cli.options import dry_run_option, json_option, reason_option, ye
 from headwater.cli.output import confirm, counted, emit_json, progress, record_json, say
 
 _PROGRESS_S = 10.0
+_USUAL_WORKERS = 4
 
 
 @click.command()
@@ -25,6 +28,12 @@ _PROGRESS_S = 10.0
 @click.option(
     "--partial", is_flag=True, help="Replace the tables even if some agents cannot be verified."
 )
+@click.option(
+    "--workers",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help=f"Processes that replay partitions. By default one for each core, up to {_USUAL_WORKERS}.",
+)
 @dry_run_option
 @reason_option
 @yes_option
@@ -33,6 +42,7 @@ def rebuild(
     url: str | None,
     no_backup: bool,
     partial: bool,
+    workers: int | None,
     dry_run: bool,
     reason: str,
     yes: bool,
@@ -57,6 +67,7 @@ def rebuild(
             dry_run=dry_run,
             partial=partial,
             with_backup=not no_backup,
+            workers=workers or min(os.process_cpu_count() or 1, _USUAL_WORKERS),
             advance=advance,
         )
     summary = _report(done)

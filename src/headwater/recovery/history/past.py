@@ -12,10 +12,23 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+import msgspec
+
 from headwater.errors import InvalidState, UndecodableRecord, Unprovable
-from headwater.log.fold import Admission, FoldedAgent, fold, new_agent
+from headwater.log.checkpoints import is_held_key
+from headwater.log.fold import (
+    OUTSIDE,
+    Admission,
+    FoldedAgent,
+    Head,
+    admit,
+    advance,
+    fold,
+    genesis,
+    new_agent,
+)
 from headwater.log.large_patches import joined
-from headwater.log.records import parse
+from headwater.log.records import SKIPPED, StateChange, parse
 from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
 from headwater.log.snapshots.integrity import (
     VERIFICATION_ERRORS,
@@ -27,6 +40,7 @@ from headwater.log.snapshots.integrity import (
 )
 from headwater.log.snapshots.reader import MISSING, SnapshotReader
 from headwater.recovery.chains import SnapshotChain, chains_from_keys, walk_back
+from headwater.recovery.fallbacks import head_before
 from headwater.state.model import Document, new_document
 
 Accept = Callable[[Snapshot], bool]
@@ -85,6 +99,18 @@ class Missing(InvalidState):
 
     def __init__(self, message: str) -> None:
         super().__init__(message, MISSING)
+
+
+def _head_of(snapshot: Snapshot) -> Head:
+    """The fields of a snapshot's head that admit records, and its version."""
+    return msgspec.structs.replace(
+        genesis(snapshot.agent_id),
+        epoch=snapshot.epoch,
+        nonce=snapshot.nonce,
+        sequence=snapshot.sequence,
+        version=snapshot.to_version,
+        hash=snapshot.to_hash,
+    )
 
 
 class Past:
@@ -180,6 +206,55 @@ class Past:
             return self.newest(offset)
         start = self._nearest(lambda snapshot: snapshot.events_offset <= offset)
         return self._fold_events(start, offset)
+
+    def head_at(self, offset: int) -> Head:
+        """The head before ``offset``, counted back from the next snapshot, so that no earlier event
+        is needed. It has the version, and decides which later changes are admitted.
+
+        Raises :class:`Missing` if the events from ``offset`` on do not lead to that snapshot.
+        """
+        later, until = self._next_known_head(offset)
+        changes = [change for _, change in self._changes(offset, until)]
+        # Claims name no head, and have no version.
+        chained = [each for each in changes if each.kind != "CLAIM" and each.kind not in OUTSIDE]
+        if not chained:
+            return later
+        start = head = head_before(min(chained, key=lambda change: change.sequence))
+        for change in changes:
+            if admit(head, change) is Admission.ADMITTED:
+                head = advance(head, change)
+        if head.hash != later.hash or any(each.kind == SKIPPED for each in chained):
+            raise Missing("the events before that time were deleted")
+        return msgspec.structs.replace(start, version=later.version - head.version)
+
+    def _next_known_head(self, offset: int) -> tuple[Head, int]:
+        """The head of the first snapshot from ``offset`` on, or else the indexed one, and the
+        offset of the first event that it does not include.
+        """
+        if self.position < offset:
+            raise Missing("the events before that time were deleted")
+        found = genesis(self.agent_id) if self.entry is None else self.entry.head, self.position
+        with suppress(*VERIFICATION_ERRORS):  # any later head will do
+            for chain in self.chains():
+                snapshots = map(self.read, chain.pointers)
+                full = next(snapshots)
+                if is_held_key(full.snapshot_id.encode()):
+                    continue  # its version may be ahead of its offset
+                if full.events_offset < offset:
+                    following = (each for each in snapshots if each.events_offset >= offset)
+                    return next(((_head_of(each), each.events_offset) for each in following), found)
+                found = _head_of(full), full.events_offset
+        return found
+
+    def _changes(self, start: int, until: int) -> Iterator[tuple[int, StateChange]]:
+        """The agent's decodable events from ``start`` to before ``until``, with their offsets."""
+        for offset, value in self._log.events(start, until) if start < until else ():
+            self.tail_records += 1
+            try:
+                change = parse(self.agent_id.encode(), value, self._skips)
+            except UndecodableRecord:
+                continue
+            yield offset, change
 
     def at_snapshot(self, created_at: int) -> Point:
         """The agent at its newest snapshot from ``created_at`` (ms since 1970) or before."""
@@ -413,15 +488,10 @@ class Past:
         if point.next_offset >= end or has_version:
             return point
         is_gapless = start == point.next_offset
-        for offset, value in self._log.events(start, end):
-            self.tail_records += 1
-            try:
-                change = parse(self.agent_id.encode(), value, self._skips)
-            except UndecodableRecord:
-                continue
+        for offset, stored in self._changes(start, end):
             agent = point.agent
             try:
-                change = joined(agent.head, change, offset, self._log.read_events)
+                change = joined(agent.head, stored, offset, self._log.read_events)
             except Unprovable as error:
                 raise Missing(str(error)) from error
             admission = fold(agent, change)

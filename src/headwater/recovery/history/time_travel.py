@@ -88,10 +88,10 @@ def at(recovery: Recovery, agent_id: str, moment: Moment) -> Recovered:
     """The agent at a moment of its past, with the same proof as any recovery.
 
     Versions count the agent's changes; 0 is the empty state. A time includes the agent's changes
-    before its first with a later timestamp, by the sender's clock. If the events of that time were
-    deleted, the result is the newest snapshot before it, with a warning. Deleted agents are found
-    as long as their records are kept. At a version inside an increment, only the head's version is
-    known.
+    before its first with a later timestamp, by the sender's clock. Snapshots do not have the times
+    of their changes, so a time is refused once the event of the next change is deleted. Deleted
+    agents are found as long as their records are kept. At a version inside an increment, only the
+    head's version is known.
 
     Raises :class:`AgentNotFound`, :class:`PointNotFound`, which names the oldest state that is
     kept, and :class:`Unprovable`.
@@ -346,45 +346,51 @@ class _MomentFinder:
         return point
 
     def at_time(self, moment: datetime) -> Point:
-        """The agent at a time, or at its newest snapshot before it if the events were deleted."""
+        """The agent at a time. Raises :class:`Missing` unless the kept records prove that no other
+        version was the newest then.
+        """
         limit_ms = milliseconds(moment)
         topic = self._recovery.undecided.topic("events")
         first, end = topic.range(self._partition)
         # Once events were deleted, the broker's own search by time may miss a record (KAFKA-6662).
         first_after = topic.first_kept_after if first else topic.first_after
         later = first_after(self._partition, limit_ms)
-        try:
-            return self._at_time_by_events(limit_ms, later, first, end)
-        except Missing as error:
-            point = self.past.at_snapshot(limit_ms)
-            self.past.warnings.append(
-                f"{error}: returning version {point.version} from the newest snapshot before it, "
-                f"written at {when(point.created_at)}"
-            )
-            return point
-
-    def _at_time_by_events(self, limit_ms: int, later: int | None, first: int, end: int) -> Point:
-        """The agent at a time. Raises :class:`Missing` if the events of that time were deleted.
-
-        The partition has the offsets from ``first`` to before ``end``. ``later`` is the offset of
-        its first record with a later timestamp, if there is one.
-        """
         offset = end if later is None else later
-        point = None
-        if offset < end:
-            with suppress(Missing):
-                point = self.past.at_offset(offset)
-        head = None if point is None else point.agent.head
+        point, head = self._before(offset) if offset < end else (None, None)
         cutoff = self._cutoff(limit_ms, offset, end, head)
-        # Without any later event, the newest state is right if it is that old.
         entry = self.past.entry
-        is_newest = later is None and entry is not None and entry.head.updated_at <= limit_ms
-        is_before_kept_events = first > 0 and cutoff == first
-        if is_before_kept_events and not is_newest:
-            raise Missing("the events of that time were deleted")
+        is_indexed_later = entry is not None and entry.head.updated_at > limit_ms
+        # Without any later record, the one that the index has seen was deleted.
+        if first > 0 and is_indexed_later and (cutoff == first or later is None):
+            return self._before_kept_events(limit_ms, first)
         if point is not None and cutoff == offset:
             return point
-        return self.past.at_offset(cutoff)
+        try:
+            return self.past.at_offset(cutoff)
+        except Missing:
+            return self.past.at_version(self.past.head_at(cutoff).version)
+
+    def _before(self, offset: int) -> tuple[Point | None, Head | None]:
+        """The state and the head before an offset, as far as they are known."""
+        with suppress(Missing):
+            point = self.past.at_offset(offset)
+            return point, point.agent.head
+        with suppress(Missing):
+            return None, self.past.head_at(offset)
+        return None, None
+
+    def _before_kept_events(self, limit_ms: int, first: int) -> Point:
+        """The newest snapshot from before a time, if no deleted event has a later change. Such a
+        change may have come before that time, however late its own snapshot was written.
+        """
+        point = self.past.at_snapshot(limit_ms)
+        with suppress(Missing):
+            if self.past.head_at(first).version == point.version:
+                return point
+        raise Missing(
+            f"the events of that time were deleted. Version {point.version} was saved before it, "
+            f"at {when(point.created_at)}, but may not have been the newest; select it by number"
+        )
 
     def _cutoff(self, limit_ms: int, start: int, end: int, head: Head | None) -> int:
         """The offset after the agent's last record up to the time ``limit_ms``, or else ``start``.
