@@ -32,6 +32,7 @@ from headwater.state.patch import encode_patch
 from headwater.upgrade.topic_set import TopicSet
 from streams.rebuild import rebuild
 from streams.snapshots import Compactor
+from streams.snapshots.app import rare_collections
 
 ROUNDS = 3
 AGENTS, QUICK_AGENTS = 20_000, 1_500
@@ -144,7 +145,7 @@ def replay(params: dict[str, Any]) -> dict[str, Any]:
 def compact(params: dict[str, Any]) -> dict[str, Any]:
     """Side: a compactor with its defaults, until it has committed all events."""
     compactor, stop, meter = Compactor(config_of(params)), threading.Event(), Meter()
-    with settled(), ThreadPoolExecutor(1) as thread:  # as in its own process
+    with settled(), rare_collections(), ThreadPoolExecutor(1) as thread:  # as in its own process
         meter.start()
         running = thread.submit(compactor.run, stop)
         while compactor.stats().counts.events < params["events"] and not running.done():

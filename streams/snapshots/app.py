@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import logging
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from types import MappingProxyType
 
 from headwater.config import Config
@@ -26,6 +28,9 @@ from .partition import Timing
 from .strategy import make_strategy
 
 log = logging.getLogger("headwater.compactor")
+
+_YOUNG_OBJECTS = 100_000
+"""More than concurrent commits usually hold."""
 
 
 def run(
@@ -51,11 +56,29 @@ def run(
         chosen = make_strategy(strategy, rto_ms=rto_ms, rates=measured_rates(config))
     timing = Timing(commit_s=None if commit_interval_ms is None else commit_interval_ms / 1000)
     compactor = Compactor(config, strategy=chosen, timing=timing, cache_bytes=cache_bytes)
+
+    def work(stopping: threading.Event) -> None:
+        with rare_collections() if stop is None else nullcontext():  # if the process is its own
+            compactor.run(stopping)
+
     try:
-        serve(config, ProcessRole.COMPACTOR, compactor.run, monitor_of(compactor, config), stop)
+        serve(config, ProcessRole.COMPACTOR, work, monitor_of(compactor, config), stop)
     finally:
         if json_stats:
             sys.stdout.write(json.dumps(to_json(compactor.stats())) + "\n")
+
+
+@contextmanager
+def rare_collections() -> Iterator[None]:
+    """Within the block, the objects of commits do not start the garbage collector. During a backlog
+    they would count as old ones, and cause a pass over all cached agents every second or two.
+    """
+    before = gc.get_threshold()
+    gc.set_threshold(_YOUNG_OBJECTS, *before[1:])
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
 
 
 def monitor_of(compactor: Compactor, config: Config) -> Monitor:

@@ -162,6 +162,8 @@ class Compactor:
         """For each partition whose leader lacked the next event: when to read it again."""
         self._full_since: dict[int, float] = {}
         """The partitions that are full, but not paused yet. Polling stops while there is one."""
+        self._yielding: set[int] = set()
+        """The partitions that are paused in favour of starved ones."""
         self._active_s = 0.0
         """When records last came, or the reading of a partition began."""
         self._is_idle = False
@@ -375,7 +377,11 @@ class Compactor:
         for number, partition in self._tasks.items():
             if partition.tend(now, self._lag.ends.get(number)):
                 self._to_seek.add(number)
-            if partition.wants_records:
+            if number in self._yielding:
+                self._to_seek.discard(number)
+                if number in self._reading:
+                    self._pause(number)
+            elif partition.wants_records:
                 self._full_since.pop(number, None)
                 if number not in self._reading:
                     self._to_seek.add(number)
@@ -520,6 +526,7 @@ class Compactor:
             self._to_seek.discard(number)
             self._retry_at.pop(number, None)
             self._full_since.pop(number, None)
+            self._yielding.discard(number)
             self._lag.forget(number)
             partition = self._tasks.pop(number, None)
             if partition is not None:
@@ -561,6 +568,7 @@ class Compactor:
             log.warning("events[%d]: fetching has stalled, seeking to continue", number)
             self._pause(number)
             self._to_seek.add(number)
+        self._yielding = self._lag.yielding({n: t.next_offset for n, t in self._tasks.items()})
         self._lag.refresh(self._pool, self._tasks)
 
     def _commit_group_offsets(self) -> None:

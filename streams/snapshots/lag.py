@@ -1,4 +1,9 @@
-"""End offsets of partitions, and detection of stalled reads."""
+"""End offsets of partitions, and detection of starved and stalled reads.
+
+A fetch lists the partitions in turn, and the first one with a backlog fills the whole response. But
+whenever librdkafka's queue was full, its turns begin at the first partition again. So during a
+backlog the last partitions *starve*, unless the others are paused for a moment.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,10 @@ from headwater.errors import HeadwaterError
 log = logging.getLogger("headwater.compactor")
 
 
-_STALLED_CALLS = 10  # during a large backlog a partition may have to wait for seconds
+BACKLOG_EVENTS = 1000
+"""A partition is behind if more records than this are unread. While agents write, some are."""
+_STARVED_CALLS = 3  # not fewer, because a pause discards what was fetched ahead
+_STALLED_CALLS = 10
 
 
 class _Standstill(NamedTuple):
@@ -34,6 +42,8 @@ class Lag:
         self._ends_of = ends_of
         self._refreshing: Future[None] | None = None
         self._standstills: dict[int, _Standstill] = {}
+        self._starved: set[int] = set()
+        """As of the last call of :meth:`yielding`."""
 
     def refresh(self, pool: Executor, numbers: Iterable[int]) -> None:
         """Update the ends in ``pool``, unless an earlier update is still running."""
@@ -65,6 +75,22 @@ class Lag:
             else:
                 self._standstills[number] = _Standstill(offset, calls)
         return stalled
+
+    def yielding(self, next_offsets: Mapping[int, int | None]) -> set[int]:
+        """The partitions with a backlog that must pause until the next call, so that starved ones
+        are fetched. Call it after each call of :meth:`stalled`, with all partitions.
+
+        A pause that has helped no partition is not continued, since those may lack a leader.
+        """
+        before = self._starved
+        self._starved = {n for n, each in self._standstills.items() if each.calls >= _STARVED_CALLS}
+        if not self._starved or self._starved == before:
+            return set()
+        return {
+            number
+            for number, offset in next_offsets.items()
+            if offset is not None and self.ends.get(number, 0) - offset > BACKLOG_EVENTS
+        } - self._starved
 
     def forget(self, number: int) -> None:
         """Remove a partition that this instance no longer has."""

@@ -27,6 +27,7 @@ from headwater.log.large_patches import PART_BYTES
 from .accumulator import ChangeAccumulator
 from .caches import CACHE_BYTES, CacheShares
 from .commit import Commit, CommitSettings, Counts
+from .lag import BACKLOG_EVENTS
 from .store import Committed, SnapshotStore
 from .tracked import Batch
 
@@ -50,8 +51,6 @@ _SLOT_SPACING_S = 0.9
 # A tail is long once it reaches either of these.
 _TAIL_EVENTS = 500
 _TAIL_BYTES = 256 << 10
-_BACKLOG_EVENTS = 1000
-"""A partition is behind if more records than this are unread. While agents write, some are."""
 _PENDING_BYTES = 96 << 20
 """The sum of ``commit_bytes`` over all partitions, by default."""
 # A transaction for less would cost more than its records.
@@ -282,7 +281,7 @@ class PartitionTask:
     def _tend_running(self, now: float, end: int | None) -> None:
         self._log_if_parked()
         unread = (end or 0) - (self.next_offset or 0)
-        self._is_behind = not self.parked and unread > _BACKLOG_EVENTS
+        self._is_behind = not self.parked and unread > BACKLOG_EVENTS
         try:
             if self._accumulator is not None and self._accumulator.parked is None:
                 self._accumulator.run_due(wall_ms(), self._settings.isolated)

@@ -464,7 +464,8 @@ def test_versions_of_different_minutes_outlast_older_events(config):
     prune(config)
     with headwater.connect(config) as hw:
         assert hw.at("chat", 4).state.data["page"] == "3" * 5000
-        assert hw.at("chat", datetime.fromtimestamp(began_ms / 1000 + 25 * 60, UTC)).version == 4
+        with pytest.raises(PointNotFound):
+            hw.at("chat", datetime.fromtimestamp(began_ms / 1000 + 25 * 60, UTC))
 
 
 def test_an_agent_with_a_damaged_event_is_named(config):
@@ -503,8 +504,9 @@ def test_missing_rights_show_before_anything_is_deleted():
 def test_slow_brokers_get_no_request_for_each_snapshot():
     with Relay() as relay, LocalKafka(port=relay.broker, advertised=[relay.address]):
         config = headwater.Config(bootstrap_servers=relay.address, partitions=1, lease="30s")
-        for minute, value in enumerate(events_of_a_chat(config, 100), 1):
-            produce(config, "events", b"chat", value, timestamp=60_000 * minute)
+        with headwater.connect(config) as hw:
+            for number in range(100):
+                say(hw, f"chat-{number}", "one")
         before, produced = states(config), {}
         lose(config)
         relay.delay(far_s=0.3)  # more than half of the lease

@@ -148,6 +148,9 @@ def check_all(rig: Rig, author: Author, first: int) -> None:
             continue
         version, reached = truth.offsets[offset]
         assert (point.version, point.agent.head.hash) == (version, reached)
+    for offset in range(max(cut.first, 1), position + 1):
+        with contextlib.suppress(Missing):
+            assert cut.past().head_at(offset).version == truth.offsets[offset - 1][0]
     with pytest.raises(Missing):
         whole.past().at_version(max(truth.documents) + 1)
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 
 from headwater.config import Config
 from headwater.diagnostics.text import Throttle
 from streams.snapshots import Compactor
+from streams.snapshots.app import rare_collections
 from streams.snapshots.commit import Counts
 from streams.snapshots.lag import Lag
 from tests.unit.streams.snapshots.test_partition import Now
@@ -30,6 +33,36 @@ def test_a_partition_that_is_behind_and_comes_no_further_is_noticed() -> None:
     assert looks == [[]] * 9 + [[0], [], []]
     lag.forget(0)
     assert lag.ends == {1: 10, 2: 10}
+
+
+def _yielding(lag: Lag, offsets: dict[int, int]) -> set[int]:
+    lag.stalled(offsets)
+    return lag.yielding(offsets)
+
+
+def test_backlogs_pause_until_each_starved_partition_has_had_a_turn() -> None:
+    """Partition 3 keeps up with its writers, so it is never paused."""
+    lag = Lag(dict)
+    lag.ends = {0: 90_000, 1: 90_000, 2: 5, 3: 500}
+    before = [_yielding(lag, {0: n, 1: 0, 2: 0, 3: n}) for n in range(1, 4)]
+    assert before == [set(), set(), {0}]
+    assert _yielding(lag, {0: 4, 1: 100, 2: 0, 3: 5}) == {0, 1}
+    lag.stalled({2: 5, 3: 6})  # the paused ones are not being read
+    assert lag.yielding({0: 4, 1: 100, 2: 5, 3: 6}) == set()
+
+
+def test_a_partition_without_a_leader_does_not_keep_the_others_paused() -> None:
+    lag = Lag(dict)
+    lag.ends = {0: 90_000, 1: 10}
+    assert sum(bool(_yielding(lag, {0: n, 1: 0})) for n in range(1, 21)) == 2
+
+
+def test_the_objects_of_a_commit_start_no_garbage_collection() -> None:
+    with rare_collections():
+        gc.collect(0)
+        before = gc.get_stats()
+        batch = [[] for _ in range(50_000)]
+        assert (len(batch), gc.get_stats()) == (50_000, before)
 
 
 @pytest.mark.parametrize(("limit", "commit_s"), [("1s", 0.25), ("60s", None)])
