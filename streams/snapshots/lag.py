@@ -20,6 +20,7 @@ log = logging.getLogger("headwater.compactor")
 BACKLOG_EVENTS = 1000
 """A partition is behind if more records than this are unread. While agents write, some are."""
 _STARVED_CALLS = 3  # not fewer, because a pause discards what was fetched ahead
+_YIELDED_CALLS = 2
 _STALLED_CALLS = 10
 
 
@@ -42,8 +43,6 @@ class Lag:
         self._ends_of = ends_of
         self._refreshing: Future[None] | None = None
         self._standstills: dict[int, _Standstill] = {}
-        self._starved: set[int] = set()
-        """As of the last call of :meth:`yielding`."""
 
     def refresh(self, pool: Executor, numbers: Iterable[int]) -> None:
         """Update the ends in ``pool``, unless an earlier update is still running."""
@@ -60,16 +59,21 @@ class Lag:
         """Partitions behind their end that have not advanced for ten calls in a row.
 
         The compactor calls this about once a second, and seeks in these partitions to restart their
-        fetching. The count of a returned partition begins again.
+        fetching. The count of a returned partition begins again. That of a starved one is set back
+        whenever one that has waited as long gets its turn.
         """
         stalled = []
         earlier = self._standstills
         self._standstills = {}
+        served = (e for n, e in earlier.items() if next_offsets.get(n) not in (None, e.offset))
+        longest_served = max((each.calls for each in served), default=0)
         for number, offset in next_offsets.items():
             if offset is None or offset >= self.ends.get(number, 0):
                 continue
             last = earlier.get(number, _Standstill(offset, 0))
             calls = last.calls + 1 if last.offset == offset else 0
+            if last.calls <= longest_served:
+                calls = min(calls, _STARVED_CALLS)
             if calls >= _STALLED_CALLS:
                 stalled.append(number)
             else:
@@ -80,17 +84,16 @@ class Lag:
         """The partitions with a backlog that must pause until the next call, so that starved ones
         are fetched. Call it after each call of :meth:`stalled`, with all partitions.
 
-        A pause that has helped no partition is not continued, since those may lack a leader.
+        A pause that helps no partition soon ends, since those may lack a leader.
         """
-        before = self._starved
-        self._starved = {n for n, each in self._standstills.items() if each.calls >= _STARVED_CALLS}
-        if not self._starved or self._starved == before:
+        starved = {n: e.calls for n, e in self._standstills.items() if e.calls >= _STARVED_CALLS}
+        if all(calls >= _STARVED_CALLS + _YIELDED_CALLS for calls in starved.values()):
             return set()
         return {
             number
             for number, offset in next_offsets.items()
             if offset is not None and self.ends.get(number, 0) - offset > BACKLOG_EVENTS
-        } - self._starved
+        } - starved.keys()
 
     def forget(self, number: int) -> None:
         """Remove a partition that this instance no longer has."""

@@ -74,7 +74,7 @@ class Timing:
     """The time between commits, without ``backlog_s``. If None: `SHORT_S` or `LONG_S`, by what is
     pending, and up to `LONGEST_S` while a short tail waits for its slot.
     """
-    backlog_s: float = 4.75
+    backlog_s: float = 9.75
     """Added to the time between commits while a partition is behind the end of its log. Fewer
     commits then write fewer snapshots.
     """

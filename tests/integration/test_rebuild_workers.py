@@ -165,7 +165,8 @@ def test_workers_write_nothing_and_end_with_a_parent_that_has_no_main_guard(conf
             parent.kill()
     eventually(lambda: have_ended(workers), 60, "the workers end")
     assert len(workers) == 2
-    assert offsets(config) == before
+    # The parent has checked its clock by a record in heartbeats.
+    assert offsets(config) | {"heartbeats": before["heartbeats"]} == before
 
 
 @pytest.mark.long

@@ -29,8 +29,8 @@ def test_a_partition_that_is_behind_and_comes_no_further_is_noticed() -> None:
     ends = {0: 10, 1: 10, 2: 10}
     lag, pool = Lag(lambda numbers: {n: ends[n] for n in numbers}), Now()
     lag.refresh(pool, ends)
-    looks = [lag.stalled({0: 5, 1: n // 4, 2: 10}) for n in range(12)]
-    assert looks == [[]] * 9 + [[0], [], []]
+    looks = [lag.stalled({0: 5, 1: n // 4, 2: 10}) for n in range(14)]
+    assert looks == [[]] * 11 + [[0], [], []]
     lag.forget(0)
     assert lag.ends == {1: 10, 2: 10}
 
@@ -51,10 +51,16 @@ def test_backlogs_pause_until_each_starved_partition_has_had_a_turn() -> None:
     assert lag.yielding({0: 4, 1: 100, 2: 5, 3: 6}) == set()
 
 
+def test_waiting_for_its_turn_is_no_stall() -> None:
+    lag = Lag(dict)
+    lag.ends = dict.fromkeys(range(30), 90_000)
+    assert not any(lag.stalled({p: int(p < n) for p in range(n - 1, 30)}) for n in range(1, 30))
+
+
 def test_a_partition_without_a_leader_does_not_keep_the_others_paused() -> None:
     lag = Lag(dict)
     lag.ends = {0: 90_000, 1: 10}
-    assert sum(bool(_yielding(lag, {0: n, 1: 0})) for n in range(1, 21)) == 2
+    assert sum(bool(_yielding(lag, {0: n, 1: 0})) for n in range(1, 21)) == 4
 
 
 def test_the_objects_of_a_commit_start_no_garbage_collection() -> None:
