@@ -255,11 +255,11 @@ def test_commits_are_further_apart_during_a_backlog() -> None:
     for tick in range(100):
         life.write(life.author.say("1"))
         life.read()
-        life.partition.tend(5.0 + tick / 20, end=5000)
+        life.partition.tend(10.0 + tick / 10, end=5000)
     assert life.partition.counts.commits == 1
-    assert life.partition.idle_s(9.95) == pytest.approx(0.05)
-    life.partition.tend(9.95, end=101)
-    life.partition.tend(9.95, end=101)
+    assert life.partition.idle_s(19.9) == pytest.approx(0.1)
+    life.partition.tend(19.9, end=101)
+    life.partition.tend(19.9, end=101)
     assert life.partition.committed_offset == 101
 
 
