@@ -26,7 +26,6 @@ from headwater.backup.pin import read_pin
 from headwater.backup.restore.losses import Losses
 from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
-from headwater.errors import ConfigError
 from headwater.log.messages.inboxes import is_inbox
 from headwater.upgrade.lock import UpgradeLock, locked
 from headwater.upgrade.stopped import abort_transactions
@@ -89,8 +88,6 @@ def rebuild(
     of a backup that is needed and cannot be read.
     """
     began_s = time.monotonic()
-    if workers < 1:
-        raise ConfigError(f"workers must be at least 1, not {workers}")
     with ExitStack() as stack:
         target = stack.enter_context(closing(Installation(config)))
         advance("checking that all processes have stopped")
@@ -106,8 +103,7 @@ def rebuild(
         search = BackupSearch(list(pins.values()), target.cluster, set(target.identities))
         needs_backup = with_backup and any(target.firsts)
         archive = stack.enter_context(backup_of(config, search)) if needs_backup else None
-        backup = None if archive is None else (search, archive)
-        derive = functools.partial(pool.derive, target, backup, _while_locked(lock, advance))
+        derive = functools.partial(pool.derive, target, archive, search, _while_locked(lock, advance))
         parts, plan = derive(), None
         if any(part.is_damaged for part in parts):
             advance("looking for what is lost")

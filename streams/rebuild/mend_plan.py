@@ -150,10 +150,7 @@ class MendingPlan:
                     group = groups.get(name, GroupOffsets())
                     found[name.encode()] = RewoundSource(name, earlier, newest, group)
             part = self._parts[number]
-            events = PartitionEvents(target.committed.topic("events"), number)
-            if archive and events.first:
-                events.extend_back(archive, part.start)
-            for _, change in events.changes(0, part.end, found):
+            for _, change in _events_in(target, archive, part).changes(0, part.end, found):
                 if change.kind in ("CHANGE", "RESTORE"):
                     found[change.agent_id.encode()].take(ops_in(change.patch))
             sources |= found
@@ -199,6 +196,16 @@ class MendingPlan:
             if is_other and life.kind and not life.outcome and route.updated_at > life.status_at:
                 # A stop or a resume of which only the route is left.
                 yield NotedEvent(number, name, replace(status_note(route), is_imported=True))
+
+
+def _events_in(
+    target: Installation, archive: Archive | None, part: DerivedPartition
+) -> PartitionEvents:
+    """The events that the partition was derived from."""
+    events = PartitionEvents(target.committed.topic("events"), part.staged.number)
+    if archive is not None and events.first:
+        events.extend_back(archive, part.start)
+    return events
 
 
 def _states_in(archive: Archive, number: int, names: set[str]) -> Mapping[str, Document | None]:

@@ -55,13 +55,15 @@ class Workers:
     def derive(
         self,
         target: Installation,
-        backup: tuple[BackupSearch, Archive] | None,
+        archive: Archive | None,
+        search: BackupSearch,
         advance: Callable[[str], None],
     ) -> list[DerivedPartition]:
-        """Derive all partitions. This discards the staged records of an earlier call."""
+        """Derive all partitions. A worker opens ``archive`` by ``search``. This discards the staged
+        records of an earlier call.
+        """
         for file in self._files:
             file.clear()
-        search, archive = backup or (None, None)
         if not self._connections:
             derivation = TableDerivation(target, archive, self._files[0], advance)
             return [derivation.derive(number) for number in range(target.partitions)]
@@ -73,7 +75,7 @@ class Workers:
                 order = _Order(
                     partition=number,
                     file=self._files[self._connections.index(worker)],
-                    backup=search,
+                    backup=None if archive is None else search,
                     forks=target.forks,
                     was_interrupted=target.was_interrupted,
                 )
@@ -124,6 +126,8 @@ def started_workers(config: Config, count: int) -> Iterator[Workers]:
     """``count`` processes, which are killed when the block or this process ends. With a count of 1,
     this process does the work.
     """
+    if count < 1:
+        raise ConfigError(f"workers must be at least 1, not {count}")
     with ExitStack() as stack:
         files = [stack.enter_context(staging_file(config)) for _ in range(count)]
         if count == 1:
