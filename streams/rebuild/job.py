@@ -103,7 +103,9 @@ def rebuild(
         search = BackupSearch(list(pins.values()), target.cluster, set(target.identities))
         needs_backup = with_backup and any(target.firsts)
         archive = stack.enter_context(backup_of(config, search)) if needs_backup else None
-        derive = functools.partial(pool.derive, target, archive, search, _while_locked(lock, advance))
+        derive = functools.partial(
+            pool.derive, target, archive, search, _while_locked(lock, advance)
+        )
         parts, plan = derive(), None
         if any(part.is_damaged for part in parts):
             advance("looking for what is lost")

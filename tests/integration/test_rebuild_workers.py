@@ -1,4 +1,4 @@
-"""A rebuild with worker processes gives the tables of one process, and its workers write nothing."""
+"""Worker processes give a rebuild the tables of one process, and write nothing themselves."""
 
 import os
 import signal
