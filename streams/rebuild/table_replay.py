@@ -22,7 +22,8 @@ from ..snapshots.commit import Commit, span_ms_of
 from ..snapshots.offline import offline_settings
 from .scratch import ScratchStore
 
-COMMIT_BYTES = 16 << 20
+COMMIT_BYTES = 64 << 20
+"""Each commit writes a snapshot of each changed agent, which is most of the work."""
 KEPT_AGENTS = 10_000
 _CACHE_BYTES = 32 << 20
 
