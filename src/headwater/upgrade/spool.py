@@ -68,12 +68,6 @@ class SpooledLog:
         self.extend([LogRecord(self.end, timestamp, key, value)])
         return self.end - 1
 
-    def largest_bytes(self) -> int:
-        """The size of the largest record's key and value."""
-        size = "ifnull(length(key), 0) + ifnull(length(value), 0)"
-        query = f"SELECT max({size}) FROM records WHERE log = ?"
-        return self._database.execute(query, (self._number,)).fetchone()[0] or 0
-
     def live(self) -> Iterator[tuple[bytes, bytes, LogRecord]]:
         """Key, value and record of what compaction would leave, without tombstones."""
         newest = "SELECT max(position) FROM records WHERE log = ?1 GROUP BY key"
