@@ -94,7 +94,9 @@ class Bounds:
     """The limits for a partition's memory."""
 
     commit_bytes: int
-    """A commit begins when this much is pending."""
+    """A commit begins when this much is pending. During a backlog it waits for ``pause_bytes``,
+    since it writes a snapshot of each changed agent, however few its changes are.
+    """
     pause_bytes: int
     """When this much is pending, reading stops until the next commit. That keeps commits short
     during a backlog.
@@ -393,7 +395,9 @@ class PartitionTask:
             return
         if self._short_tail_due is None:
             self._short_tail_due = now if is_empty else self._next_slot(now, earliest)
-        is_large = accumulator.pending_bytes >= self._bounds.commit_bytes
+        bounds = self._bounds
+        limit_bytes = bounds.pause_bytes if self._is_behind else bounds.commit_bytes
+        is_large = accumulator.pending_bytes >= limit_bytes
         if now < self._commit_due and not (is_large or accumulator.holds_back_due):
             return
         self._due = now + (self._timing.parked_s if is_empty else self._commit_s)

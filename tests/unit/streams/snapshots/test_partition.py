@@ -263,6 +263,21 @@ def test_commits_are_further_apart_during_a_backlog() -> None:
     assert life.partition.committed_offset == 101
 
 
+def test_a_backlog_is_committed_in_portions_as_large_as_the_memory_allows() -> None:
+    def commits(end: int | None) -> int:
+        life = Life(commit_bytes=2000, pause_bytes=4000)
+        life.partition.tend(0.0)
+        life.write(life.author.claim())
+        for _ in range(40):
+            life.write(life.author.say("1" * 900))
+            life.read()
+            life.partition.tend(0.0, end)
+            assert life.partition.wants_records
+        return life.partition.counts.commits
+
+    assert 0 < commits(end=5000) <= commits(end=None) // 2
+
+
 def test_partitions_share_the_memory_for_pending_changes() -> None:
     """So an instance with many of them needs no more of it, but no commit is tiny."""
     one, many = Bounds.shared_by(1), Bounds.shared_by(64)
