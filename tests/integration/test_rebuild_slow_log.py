@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 import headwater
-from benchmarks.load import BEGIN, make_chains, set_data
+from benchmarks.load import BEGIN, Feeder, make_chains, set_data
 from headwater import PointNotFound
 from headwater.concurrency.clock import wall_ms
 from headwater.kafka.topics.setup import connect_topics
@@ -34,11 +34,12 @@ def began_ms(config):
     """Offset N has version N of "slow", from minute N. Its states are small beside its patches."""
     began_ms = wall_ms() - 60 * MINUTE_MS
     (chain,) = make_chains(["slow"], connect_topics(config), seed=1)
-    produce(config, "events", chain.key, chain.claim(began_ms), timestamp=began_ms)
+    feeder = Feeder(config, config.topic("events"))
+    feeder.send([(0, chain.key, chain.claim(began_ms))], began_ms)
     for version in range(1, VERSIONS + 1):
         patch = set_data("page", page(version)) if version > 1 else encode_patch(BEGIN)
         at_ms = began_ms + version * MINUTE_MS
-        produce(config, "events", chain.key, chain.change(patch, at_ms), timestamp=at_ms)
+        feeder.send([(0, chain.key, chain.change(patch, at_ms))], at_ms)
     return began_ms
 
 
