@@ -19,7 +19,7 @@ BENCHES = (
     *("failover", "detection", "checker", "consistency", "console", "growth"),
     *("request", "footprint", "monitoring", "langgraph", "turns", "loop"),
     *("messages", "year", "lives", "intake", "expiry", "encryption", "slow", "tables", "scale"),
-    *("distance", "http", "memory", "sync", "capacity", "feed"),
+    *("distance", "http", "memory", "sync", "capacity", "feed", "edits"),
 )
 _OWNERS = {"engine": "lives", "slow": "lives", "part": "scale"}
 _OWNERS |= dict.fromkeys(("phase", "brokers"), "failover")

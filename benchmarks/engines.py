@@ -39,7 +39,7 @@ from headwater.fleet.records import ProcessRole
 from headwater.local import prepare
 from headwater.local.ports import is_free
 from headwater.process.supervise import ChildProcesses, headwater_command
-from tests.support.postgres import find_programs, postgres
+from tests.support.postgres import postgres, postgres_version
 
 ROLES = ("broker", "services", "worker", "client")
 """A peer's server or database counts as its broker."""
@@ -279,10 +279,7 @@ class DbosEngine(Engine):
 
     @classmethod
     def _install_server(cls) -> dict[str, str]:
-        programs = find_programs()
-        command = [programs.folder / "postgres", "--version"]
-        output = subprocess.check_output(command, env=programs.environment, text=True)
-        return {"postgresql": output.split()[2]}
+        return {"postgresql": postgres_version()}
 
     def start_server(self) -> None:
         """With ``initdb``."""

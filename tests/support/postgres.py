@@ -161,6 +161,13 @@ def find_programs() -> Programs:
     return Programs(folder=folders[-1], libraries=libraries[0] if libraries else None)
 
 
+def postgres_version() -> str:
+    """The version of the server that :func:`postgres` starts."""
+    programs = find_programs()
+    command = [str(programs.folder / "postgres"), "--version"]
+    return _run(command, env=programs.environment).split()[2]
+
+
 def _server_packages(apt: list[str]) -> list[str]:
     shown = _run(["apt-cache", *apt, "depends", "--important", "postgresql"])
     server = next((word for word in shown.split() if word.startswith("postgresql-")), None)
