@@ -15,7 +15,7 @@ import os
 import subprocess
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -42,11 +42,11 @@ def _messages(texts: Texts, count: int) -> list[dict[str, str]]:
     return [{"role": "user", "content": texts.take(MESSAGE_BYTES)} for _ in range(count)]
 
 
-def _timed(append: Callable[[object], object], messages: Sequence[object]) -> list[float]:
+def _timed(append: Callable[[object], object], messages: list[dict[str, str]]) -> list[float]:
     taken_s = []
     for message in messages:
         began_s = time.perf_counter()
-        append(message)
+        append(dict(message))  # a new object, which only the store keeps
         taken_s.append(time.perf_counter() - began_s)
     return taken_s
 

@@ -24,7 +24,7 @@ def conversations(
         agents = [stack.enter_context(hw.agent(name)) for name in names]
         for agent in agents:
             with agent.change() as state:
-                state.messages = messages
+                state.messages = [dict(message) for message in messages]
         yield [partial(_append, agent) for agent in agents]
 
 
