@@ -33,6 +33,9 @@ from headwater.state.values.unknown_fields import noted_ids
 _PARTS_PER_CHANGE = 200
 """How many held parts a change compares again, on average. With more of them, some changes skip
 the comparison, so that the cost of a change does not follow what the program holds."""
+_PRUNED_PER_CHANGE = 10
+"""For how many held parts a change counts the references again, on average. That takes longer than
+a comparison, and a dropped part that stays a while is only compared in vain."""
 _FIRST_PRUNING = 10_000
 """With this many watched parts, dropped ones are removed without waiting for a change."""
 _INCOMPARABLE = (TypeError, ValueError, ChangeRejected)
@@ -85,6 +88,8 @@ class SessionEditWatch:
         """Whether the open change compares all parts, and not only the new ones."""
         self._budget = 0
         """How many parts the next change may compare."""
+        self._pruning_budget = 0
+        """For how many parts the next change may count the references."""
         self._prune_at = _FIRST_PRUNING
 
     def add(self, value: Any, place: Place) -> None:
@@ -132,6 +137,7 @@ class SessionEditWatch:
                 self._watch_parts(value, place, is_own=True)
         # Each change adds to the budget, and all parts are compared once it covers them.
         self._budget += _PARTS_PER_CHANGE + len(self._uncompared)
+        self._pruning_budget += _PRUNED_PER_CHANGE + len(self._uncompared)
         self._compares_all = self._budget >= len(self.parts)
         if self._compares_all:
             self._budget = 0
@@ -155,7 +161,8 @@ class SessionEditWatch:
         own = self._entries(self._own_compared)
         edited = {key: part for key, part in own.items() if part.is_edited()}
         edited |= _edited_parts(self._parts_to_compare())
-        dropped = self._prune(keep=edited) if self._compares_all else set[int]()
+        needs_pruning = bool(edited) or self._pruning_budget >= len(self.parts)
+        dropped = self._prune(keep=edited) if self._compares_all and needs_pruning else set[int]()
         self._uncompared, self._own_compared, self._compares_all = [], [], False
         # Another thread or task that still holds an edited value may be about to assign it.
         caller = id(current_caller())
@@ -198,6 +205,7 @@ class SessionEditWatch:
         for key in dropped.difference(keep):
             self.parts.pop(key, None)
         self._uncompared = [key for key in self._uncompared if key in self.parts]
+        self._pruning_budget = 0
         self._prune_at = 2 * len(self.parts) + _FIRST_PRUNING
         return dropped
 

@@ -14,6 +14,7 @@ from pydantic import BaseModel
 
 import headwater
 from headwater import ChangeRejected, Done, HostedAgent, UnsupportedValue, Wait, plain
+from headwater.producer.sessions import edit_watch
 from headwater.testing import Harness
 
 
@@ -459,6 +460,22 @@ def test_many_held_objects_are_compared_by_few_changes_and_by_the_release(agent,
     notes[500].text = "tea"
     with pytest.raises(ChangeRejected, match=r"messages\[500\]"):
         agent.release()
+
+
+def test_few_changes_count_the_references_of_held_objects(agent, monkeypatch):
+    notes = [Note() for _ in range(100)]
+    with agent.change() as state:
+        state.messages = notes
+    next_change(agent)
+    counted, count = [], edit_watch._unreachable
+    monkeypatch.setattr(edit_watch, "_unreachable", lambda parts: counted.append(1) or count(parts))
+    for _ in range(20):
+        next_change(agent)
+    assert len(counted) <= 2
+    del notes, state
+    for _ in range(20):
+        next_change(agent)
+    assert not agent._watch.parts
 
 
 @pytest.mark.parametrize("result", [Done(), Wait(), None])
