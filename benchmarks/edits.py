@@ -122,7 +122,9 @@ def _stores(config: Config, url: str, python: str, *, quick: bool) -> dict[str, 
         "eventsourcing": AppendStore(python, module, peer | {"tuned": True}, *counts),
         "eventsourcing_defaults": AppendStore(python, module, peer | {"tuned": False}, *counts),
         # Each of its changes rewrites the row, so few are enough.
-        "jsonb": AppendStore(python, "benchmarks.peers.jsonb_row", peer, *(n // 10 for n in counts)),
+        "jsonb": AppendStore(
+            python, "benchmarks.peers.jsonb_row", peer, *(n // 10 for n in counts)
+        ),
     }
 
 

@@ -65,7 +65,7 @@ def _append(data: Data, number: int, text: str) -> None:
 
 
 def _slide(data: Data, number: int, text: str) -> None:
-    data["value"] = data["value"][1:] + [{"number": -number, "text": text}]
+    data["value"] = data["value"][1:] + [{"number": -number, "text": text}]  # noqa: RUF005
 
 
 def _filter(data: Data, number: int, text: str) -> None:

@@ -77,7 +77,9 @@ def check_stored(hw: Client, case: EditCase, last: int) -> None:
         raise RuntimeError(f"{case.agent_id} has a wrong state after its edits")
 
 
-def measure_edits(config: Config, sizes: Sequence[int], edits: int) -> dict[EditCase, dict[str, float]]:
+def measure_edits(
+    config: Config, sizes: Sequence[int], edits: int
+) -> dict[EditCase, dict[str, float]]:
     """For each case, the means of ``edits`` edits that follow the first value and one edit."""
     cases = [EditCase(*each) for each in itertools.product(EDITS, INTERFACES, sizes)]
     cpu_s: dict[EditCase, float] = {}
