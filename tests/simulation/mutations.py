@@ -154,7 +154,7 @@ _ALL = (
         name="report-awaited",
         # A delivery report that an exception took away is waited for, on a whole core.
         module="headwater.producer.publish.publisher",
-        replace={"if not self._flush():\n                    return done()\n": "self._flush()\n"},
+        replace={"and not self._flush():": "and self._flush() is None:"},
         seeds=60,
         found_by=9,
         only=("signals",),

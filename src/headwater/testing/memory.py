@@ -151,7 +151,9 @@ class MemoryProcess:
             self.reach(f"after {what}")
         delivered(None, cluster.records[offset])
 
-    def wait(self, done: Callable[[], bool], timeout_s: float) -> bool:
+    def wait(
+        self, done: Callable[[], bool], timeout_s: float, record: PendingRecord | None = None
+    ) -> bool:
         """Nothing is ever in flight."""
         return done()
 

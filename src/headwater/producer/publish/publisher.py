@@ -8,6 +8,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from confluent_kafka import KafkaError, KafkaException, Message
@@ -79,6 +80,8 @@ class Publisher:
         """
         self._flushing: threading.Lock | None = None
         """Locked until the flush in progress has ended."""
+        self._sleeping: set[threading.Lock] = set()
+        """For each thread that sleeps while another one flushes, the lock that wakes it."""
         self._sent_count = 0
         self._crowded_until_s = 0.0
         self._thread = threading.Thread(target=self._run, name="headwater-publisher", daemon=True)
@@ -176,6 +179,7 @@ class Publisher:
             check_cancelled()
             is_over_quota = self._pacer.throttling.is_recent
             self._flush()
+            self._hand_over()
             if self._stop.wait(_OVER_QUOTA_PAUSE_S if is_over_quota else _PACING_PAUSE_S):
                 raise Unavailable(f"the connection was closed{quota_clause()}; nothing was sent")
         return report
@@ -209,9 +213,12 @@ class Publisher:
             f"full{quota_clause()}; nothing was sent: try again"
         )
 
-    def wait(self, done: Callable[[], bool], timeout_s: float) -> bool:
+    def wait(
+        self, done: Callable[[], bool], timeout_s: float, record: PendingRecord | None = None
+    ) -> bool:
         """Flush the producer until ``done()``, which is called again after each flush.
 
+        A caller that waits for one ``record`` names it, and is woken by that record's report.
         Returns False after the timeout. It returns False sooner if nothing is in flight any more:
         a signal's exception can destroy a delivery report, which then never comes.
         """
@@ -219,6 +226,7 @@ class Publisher:
         deadline_s = started_s + timeout_s
         waiter = object()
         has_waited = False
+        wake = None if record is None else _wake_at_report(record)
         try:
             self._waiting.add(waiter)
             while not done():
@@ -227,16 +235,42 @@ class Publisher:
                 has_waited = True
                 if now_s >= deadline_s:
                     return False
-                if not self._flush():
+                has_slept = record and wake and self._sleep_during_flushes(record, wake)
+                if not has_slept and not self._flush():
                     return done()
                 # A long wait suggests a new leader, unless a quota explains it.
                 if not self._pacer.throttling.muted_for_s:
                     self._search.waited(self._topic, now_s - started_s)
         finally:
             self._waiting.discard(waiter)
+            self._hand_over()
             if has_waited:
                 self._search.answered(time.monotonic() - started_s)
         return True
+
+    def _sleep_during_flushes(self, record: PendingRecord, wake: threading.Lock) -> bool:
+        """While another thread flushes, sleep until the record's report or this thread's turn.
+
+        A flush ends only when all records have their reports, or after its timeout. Waiting for
+        that would delay this thread for the records of others, and wake all threads each time.
+        False if no thread flushes, or if one flush has outlasted the sleep and may have hung.
+        """
+        flush = self._flushing
+        if flush is None:
+            return False
+        try:
+            self._sleeping.add(wake)
+            if self._flushing is not None and not record.wait_is_over():
+                wake.acquire(timeout=2 * _STEP_S)
+        finally:
+            self._sleeping.discard(wake)
+        return record.wait_is_over() or self._flushing is not flush
+
+    def _hand_over(self) -> None:
+        """This thread has stopped flushing. Unless another one has begun, wake one for that."""
+        if self._sleeping and self._flushing is None:
+            for wake in tuple(self._sleeping)[:1]:
+                _release(wake)
 
     def _flush(self) -> bool:
         """Flush, or wait for the thread that is flushing. False if nothing is in flight any more.
@@ -325,6 +359,21 @@ class Publisher:
             self._busy.clear()
             if len(self._producer):  # a record was sent just before the clear()
                 self._busy.set()
+
+
+def _wake_at_report(record: PendingRecord) -> threading.Lock | None:
+    """A lock that the record's report releases. None if the record already notifies another."""
+    if record.notify is not None:
+        return None
+    wake = threading.Lock()
+    wake.acquire()
+    record.notify = partial(_release, wake)
+    return wake
+
+
+def _release(lock: threading.Lock) -> None:
+    with suppress(RuntimeError):  # it was released already
+        lock.release()
 
 
 def _log_audit_report(

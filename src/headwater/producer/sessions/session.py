@@ -259,7 +259,7 @@ class Session(AbstractSession):
         self._note_confirmed(pending)
 
     def _await_report(self, pending: PendingRecord) -> None:
-        self._context.publisher.wait(pending.wait_is_over, self._patience_s)
+        self._context.publisher.wait(pending.wait_is_over, self._patience_s, pending)
         crash_point("session.after_ack")
 
     def _note_confirmed(self, pending: PendingRecord) -> None:

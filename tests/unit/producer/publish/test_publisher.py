@@ -2,11 +2,14 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 
+from headwater.concurrency.threads import wait_until
 from headwater.config import Config
 from headwater.producer.publish import publisher as module
+from headwater.producer.publish.pending import InFlightRecords
 from tests.support.metadata import cluster_metadata
 
 LONG_S = 60
@@ -66,3 +69,44 @@ def test_one_thread_flushes_for_all(flushing, monkeypatch):
 def test_a_flush_that_does_not_end_stops_no_other_thread(flushing):
     publisher, producer, _ = flushing
     assert publisher.wait(lambda: producer.overlaps > 0, LONG_S)
+
+
+def sent_record():
+    return InFlightRecords(Mock(), 0).add(b"hash", 1)
+
+
+def sleeper(flushing, monkeypatch, record):
+    """The future of a thread that waits for the record, and that no timeout wakes."""
+    publisher, _, threads = flushing
+    monkeypatch.setattr(module, "_STEP_S", LONG_S)
+    waiting = threads.submit(publisher.wait, record.wait_is_over, LONG_S, record)
+    assert wait_until(lambda: bool(publisher._sleeping), 0.001, LONG_S)
+    return waiting
+
+
+def test_an_acknowledged_record_does_not_wait_for_the_flush_to_end(flushing, monkeypatch):
+    waiting = sleeper(flushing, monkeypatch, record := sent_record())
+    record(None, Mock(offset=lambda: 7))
+    assert waiting.result(LONG_S / 2)
+    assert record.settled
+    assert not flushing[1].answered.is_set()
+
+
+def test_a_sleeping_thread_flushes_once_the_flushing_one_has_left(flushing, monkeypatch):
+    waiting = sleeper(flushing, monkeypatch, sent_record())
+    flushing[1].answered.set()
+    assert waiting.result(LONG_S / 2) is False  # its flush finds that no report will come
+
+
+def test_a_flush_that_does_not_end_stops_no_wait_for_a_record(flushing):
+    publisher, producer, _ = flushing
+    record = sent_record()
+    assert publisher.wait(record.wait_is_over, LONG_S, record) is False
+    assert producer.overlaps == 1
+
+
+def test_a_wait_leaves_the_callback_of_a_record_in_place(flushing):
+    record = sent_record()
+    record.notify = notify = Mock()
+    flushing[0].wait(record.wait_is_over, LONG_S, record)
+    assert record.notify is notify
