@@ -9,7 +9,6 @@ import traceback
 from collections.abc import Iterator
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
-from importlib.metadata import entry_points
 from importlib.util import find_spec
 from pathlib import Path
 from pkgutil import resolve_name
@@ -174,6 +173,8 @@ def installed_plugins(group: str, only: str | None = None) -> Iterator[tuple[str
 
     Raises :class:`ConfigError` if one cannot be loaded.
     """
+    from importlib.metadata import entry_points
+
     for point in entry_points(group=group):
         if only not in (None, point.name):
             continue

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from headwater.concurrency.threads import check_cancelled
 from headwater.config.convert import DurationLike
@@ -18,8 +19,10 @@ from headwater.kafka.topics.acls import states_group
 from headwater.lifecycle.arguments import optional_timeout
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.state_stream.items import StateItem
-from headwater.recovery.state_stream.reader import StateReader
 from headwater.state.runtime.lifecycle import KindLike, former_names, kind_name
+
+if TYPE_CHECKING:
+    from headwater.recovery.state_stream.reader import StateReader
 
 log = logging.getLogger("headwater.states")
 
@@ -106,6 +109,8 @@ def _close(items: Items) -> None:
 def group_items(recovery: Recovery, request: StatesRequest, check: Callable[[], None]) -> Items:
     """The items of one member of a group. Each is done once the caller asks for the next."""
     group = states_group(recovery.config, request.group)
+    from headwater.recovery.state_stream.reader import StateReader
+
     with closing(StateReader(recovery, group, kinds=request.kinds)) as reader:
         timeout = _Timeout(recovery, reader, request.timeout_s)
         while True:

@@ -10,7 +10,6 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import astuple, dataclass
 from datetime import timedelta
-from statistics import median
 
 from headwater.log.snapshots.encoding import Pointer
 
@@ -191,6 +190,8 @@ def fit(measured: Sequence[tuple[Reading, float]], prior: Rates = TYPICAL) -> Ra
     ]
     factors = _fit_factors(rows)
     rates = _rates(rate * factor for rate, factor in zip(prior_rates, factors, strict=True))
+    from statistics import median
+
     # No rate is 0, so no prediction is 0 either.
     return rates.scaled(median(seconds / rates.seconds(reading) for reading, seconds in usable))
 

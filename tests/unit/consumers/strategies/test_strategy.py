@@ -16,7 +16,6 @@ from consumers.strategies.data_inconsistency import DataInconsistencyStrategy
 from consumers.strategies.runs.journal import failure_of, first_result
 from consumers.strategies.runs.recovery_partition import FailureQueue
 from consumers.strategies.strategy import StrategyResult, check_names, choose, user_strategies
-from headwater import loader as plugins
 from headwater.errors import ConfigError
 from headwater.fleet.records import (
     Escalation,
@@ -85,7 +84,7 @@ def test_contradictions_between_clients_are_left_to_a_person() -> None:
 def points(monkeypatch: pytest.MonkeyPatch) -> list[EntryPoint]:
     """The entry points of installed packages."""
     offered: list[EntryPoint] = []
-    monkeypatch.setattr(plugins, "entry_points", lambda group: EntryPoints(offered))
+    monkeypatch.setattr("importlib.metadata.entry_points", lambda group: EntryPoints(offered))
     return offered
 
 

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from headwater import loader as plugins
 from headwater.errors import ConfigError
 from headwater.log.snapshots.encoding import Pointer
 from headwater.recovery.predict import Rates, Reading
@@ -197,7 +196,9 @@ def test_installed_strategies_are_chosen_by_name(monkeypatch: pytest.MonkeyPatch
             EntryPoint("list", "builtins:list", ENTRY_POINTS),
         ]
     )
-    monkeypatch.setattr(plugins, "entry_points", lambda group: offered.select(group=group))
+    monkeypatch.setattr(
+        "importlib.metadata.entry_points", lambda group: offered.select(group=group)
+    )
     assert isinstance(make_strategy("patient"), Patient)
     with pytest.raises(ConfigError, match="makes a list, which lacks `counted` or `decide`"):
         make_strategy("list")
