@@ -14,7 +14,7 @@ from benchmarks import edits_appends
 from benchmarks.child import run_side
 from benchmarks.cluster import Cluster, cluster, delete_topics, fresh_config, settings_of
 from benchmarks.compaction import Positions, compacting
-from benchmarks.edits_sizes import MODEL_ITEMS, EditCase, measure_edits, measure_model
+from benchmarks.edits_sizes import MODEL_ITEMS, EditCase, measure_edits
 from benchmarks.engines import POSTGRES
 from benchmarks.peers.environment import peer_python
 from benchmarks.report import Report, Target, say
@@ -34,6 +34,7 @@ SNAPSHOT_INTERVAL = 100
 _POSTGRES = POSTGRES | {"fsync": "on", "full_page_writes": "on", "default_toast_compression": "lz4"}
 _COMPARED = {"change": "change_ms", "threads": "threads_per_s", "load": "load_ms"}
 _BYTES = ("event_bytes", "increment_bytes")
+_MODEL_SIDE = "benchmarks.edits_sizes:model_side"
 _COMMIT_S = 2.0
 """The shortest time between the commits of a compactor with default settings."""
 
@@ -75,7 +76,7 @@ def run(*, quick: bool) -> Report:
         config = _synced_config(kafka, 1)
         add_growth(report, measure_edits(config, sizes, edits))
         for number in range(ROUNDS):
-            found = measure_model(config, f"model-{number}")
+            found = run_side(_MODEL_SIDE, **settings_of(config), agent_id=f"model-{number}")
             report.add(**found, model_vs_pydantic=found["model_cpu_ms"] / found["pydantic_cpu_ms"])
         delete_topics(config, config.prefix)
         config = _synced_config(kafka, DEFAULT_PARTITIONS)
@@ -140,7 +141,7 @@ def _compare_appends(report: Report, stores: dict[str, AppendStore], positions: 
             name = uuid.uuid4().hex
             found[side] = _append(stores[side], name)
             positions.wait()
-            found[side] |= _load(stores[side], name, 3 if report.quick else 5)
+            found[side] |= _load(stores[side], name, 2 if report.quick else 5)
             report.add_side(side, found[side])
         ours = found.pop("headwater")
         for peer, theirs in found.items():

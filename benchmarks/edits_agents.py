@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, MutableMapping
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
@@ -13,6 +14,7 @@ from benchmarks.load import Texts
 
 TEXT_BYTES = 400
 TOPIC = "edit"
+_NEW_TEXTS = 100
 
 Data = MutableMapping[str, Any]
 
@@ -110,17 +112,20 @@ EDITS = {
     "model_field": Edit(_project, _set_status),
     "model_append": Edit(_project, _add_task),
 }
-_NEW_TEXTS = Texts(1, 1 << 16)
-_PIECES = [_NEW_TEXTS.take(TEXT_BYTES) for _ in range(100)]
+
+
+@cache
+def _texts(seed: int, count: int) -> list[str]:
+    texts = Texts(seed, 1 << 18)
+    return [texts.take(TEXT_BYTES) for _ in range(count)]
 
 
 def edit(data: Data, kind: str, size: int, number: int) -> None:
     """Make an edit. Number 0 stores the first value, which has ``size`` items."""
     if number:
-        EDITS[kind].apply(data, number, _PIECES[number % len(_PIECES)])
+        EDITS[kind].apply(data, number, _texts(1, _NEW_TEXTS)[number % _NEW_TEXTS])
     else:
-        texts = Texts(0, 1 << 16)
-        data["value"] = EDITS[kind].first([texts.take(TEXT_BYTES) for _ in range(size)])
+        data["value"] = EDITS[kind].first(_texts(0, size))
 
 
 @headwater.loop(types=TYPES)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from pydantic import TypeAdapter
 
 import headwater
-from benchmarks.cluster import read_all
+from benchmarks.cluster import config_of, read_all
 from benchmarks.compaction import Positions, compacting
 from benchmarks.edits_agents import (
     EDITS,
@@ -134,8 +134,9 @@ def added_bytes(before: Chain, after: Chain) -> int:
     return sum(pointer.size for pointer in after) - sum(pointer.size for pointer in kept)
 
 
-def measure_model(config: Config, agent_id: str) -> dict[str, float]:
-    """CPU time of a change to one field of a model, and of Pydantic's load and dump of it."""
+def model_side(params: dict[str, Any]) -> dict[str, float]:
+    """Side: CPU time of a change to a model's field, and of Pydantic's load and dump of it."""
+    config, agent_id = config_of(params), params["agent_id"]
     numbers, plain = itertools.count(1), dict[str, Any]()
     edit(plain, "model_field", MODEL_ITEMS, 0)
     adapter = TypeAdapter(Project)
