@@ -54,6 +54,10 @@ OPERATIONS = (
     about(tuple[Literal[2], Path, Any], "Append an item."),
     about(tuple[Literal[3], Path, int, int, list[Any]], "Splice: index, count, new items."),
     about(tuple[Literal[4], Path, str], "Append text."),
+    about(tuple[Literal[5], Path, list[list[Any]]], "Patch a tuple: operations within it."),
+    about(tuple[Literal[6], Path, list[Any], list[Any]], "Change a set: removed, added members."),
+    about(tuple[Literal[7], Path, list[int]], "Reorder: each stretch's first and last position."),
+    about(tuple[Literal[8], Path, int, int, Any], "Replace text or bytes: index, count, new part."),
 )
 
 

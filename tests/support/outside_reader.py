@@ -159,6 +159,20 @@ def apply_patch(state, operations):
                 parent[last][index : index + count] = values
             case 4, text:
                 parent[last] += text
+            case 5, inner:
+                apply_patch(parent, [[code, [last, *at], *rest] for code, at, *rest in inner])
+            case 6, removed, added:
+                parent[last] = [each for each in parent[last] if each not in removed] + added
+            case 7, runs:
+                old = parent[last]
+                items = list(old.items()) if isinstance(old, dict) else old
+                stretches = zip(runs[::2], runs[1::2], strict=True)
+                parts = (items[a : b + 1] or items[b : a + 1][::-1] for a, b in stretches)
+                parent[last] = type(old)(item for part in parts for item in part)
+            case 8, index, count, part:
+                parent[last] = parent[last][:index] + part + parent[last][index + count :]
+            case _:
+                raise Unpublished(f"schemas/ does not describe the operation {code}")
 
 
 class AgentChain:

@@ -123,7 +123,8 @@ class TurnCopies:
 
     def store(self) -> None:
         """Add the copies to the turn's last change."""
-        types, old, new = self._control.types, [], []
+        old: list[Any] = []
+        new: list[Any] = []
         if self.has_messages:
             messages = list(self._revised("messages", list(self.messages)))
             old.append(self._control.document["messages"])
@@ -134,7 +135,7 @@ class TurnCopies:
             old.append(self._old_data())
             new.append(data)
             self._journal.edit(partial(_put_data, data))
-        check_replacement(old, new, self._origins, types)
+        check_replacement(old, new, self._origins, self._control.types)
 
     def _revised(self, field: str, value: Any) -> Any:
         """The stored form of a field's copy. Its unchanged parts are those of the document."""

@@ -56,7 +56,7 @@ class Difference:
     @property
     def new_messages(self) -> tuple[Any, ...]:
         """The messages that were added anywhere in the list, unless they replace others."""
-        return self.changes.new_messages
+        return tuple(self.changes.new_messages)
 
     @property
     def description(self) -> str:

@@ -10,10 +10,13 @@ from pydantic import BaseModel
 import headwater
 from headwater.log.records import parse
 from headwater.producer.sessions import abstract_session, working_copy
+from headwater.state.diff import diff_values
 from headwater.state.json_patch import json_value
-from headwater.state.patch import patch_format
+from headwater.state.patch import encode_patch, patch_format
+from headwater.state.values.conversion import Types
 from headwater.testing import Harness
 from headwater.testing.cluster import MemoryCluster
+from tests.support import outside_reader
 from tests.support.pages import applied
 
 SIZE = 300
@@ -240,3 +243,23 @@ def test_a_watch_gets_json_patch_for_every_edit(name):
         update = next(live)
         assert next(harness.hw.watch("a", after=1)) == update
         assert applied(shown, update) == json_value(harness.hw.recover("a").agent.document)
+
+
+@pytest.fixture(scope="module")
+def schemas():
+    return outside_reader.PublishedSchemas()
+
+
+@pytest.mark.parametrize("name", IN_FORMAT_5)
+def test_the_published_schemas_describe_every_edit(name, schemas):
+    make, edit = EDITS[name]
+    edit(data := {"v": make()})
+    types = Types(TYPES)
+    (old, packed_old), (new, packed_new) = map(types.store, ({"v": make()}, data))
+    patch = encode_patch(diff_values(("data",), old, new, data_format=5))
+    state = {"data": outside_reader.unpack(packed_old)}
+    outside_reader.apply_patch(state, schemas.decode("events", "patch", "CHANGE", patch))
+    got, expected = state["data"]["v"], outside_reader.unpack(packed_new)["v"]
+    if "set" in name:  # a set is an array there, in any order
+        got, expected = sorted(repr(got)), sorted(repr(expected))
+    assert repr(got) == repr(expected)
