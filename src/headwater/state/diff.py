@@ -323,19 +323,32 @@ def _extends(old: str, new: str) -> bool:
 
 
 def _text_ops(path: Place, old: Any, new: Any) -> list[Op] | None:
-    """For texts or bytes: one replaced part, or a window that has moved on."""
+    """For texts or bytes: one replaced part, or else changes at both ends."""
     limit = min(len(old), len(new))
     if limit < DIFF_FROM:
         return None
     head = bisect_left(range(1, limit + 1), True, key=lambda size: old[:size] != new[:size])
     sizes = range(1, limit - head + 1)
     tail = bisect_left(sizes, True, key=lambda size: old[-size:] != new[-size:])
-    overlap = new.rfind(old[-TEXT_FROM:]) + TEXT_FROM
-    if overlap > max(head + tail, TEXT_FROM) and old.endswith(new[:overlap]):
+    old_start, new_start, size = _overlap(old, new)
+    if size > head + tail:
+        old_end = old_start + size
         return [
-            (REWRITE, path, len(old), 0, new[overlap:]),
-            (REWRITE, path, 0, len(old) - overlap, new[:0]),
+            (REWRITE, path, old_end, len(old) - old_end, new[new_start + size :]),
+            (REWRITE, path, 0, old_start, new[:new_start]),
         ]
     if head + tail < TEXT_FROM:
         return None
     return [(REWRITE, path, head, len(old) - head - tail, new[head : len(new) - tail])]
+
+
+def _overlap(old: Any, new: Any) -> tuple[int, int, int]:
+    """For a text that has grown or shrunk at its ends, as a window does: where the kept part begins
+    in the old and in the new text, and its length. That is 0 if no such part is found.
+    """
+    for old_start, new_start in ((old.find(new[:TEXT_FROM]), 0), (0, new.find(old[:TEXT_FROM]))):
+        size = min(len(old) - old_start, len(new) - new_start)
+        is_found = old_start >= 0 and new_start >= 0
+        if is_found and old.startswith(new[new_start : new_start + size], old_start):
+            return old_start, new_start, size
+    return 0, 0, 0

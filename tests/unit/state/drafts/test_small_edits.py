@@ -114,6 +114,8 @@ IN_FORMAT_5 = {
     "frozenset": (lambda: frozenset(words()), assigning(lambda v: v | {"new"})),
     "tuple": (lambda: tuple(words()), assigning(lambda v: (*v[1:], "new"))),
     "window of a text": (text, assigning(lambda v: v[10:] + "0123456789")),
+    "around a text": (text, assigning(lambda v: f"<{v}>")),
+    "both ends of a text": (text, assigning(lambda v: v[3:-3])),
     "inside a text": (text, assigning(lambda v: v[:900] + "new" + v[910:])),
     "growing bytes": (lambda: text().encode(), assigning(lambda v: v + b"more")),
     "dataclass": (lambda: Plan(rows()), in_place(lambda v: v.steps.append(dict(NEW)))),
