@@ -33,7 +33,6 @@ from headwater.local_machine.kafka_clusters import (
 )
 from headwater.local_machine.kafka_releases import choose_version
 from headwater.local_machine.process import Identity, Watchdog
-from headwater.state.input_limits import as_list
 
 logger = logging.getLogger(__name__)
 
@@ -120,7 +119,7 @@ class LocalKafka:
         self._properties = configured_properties() | dict(properties or {})
         self._heap_mb = heap_mb or _configured_heap_mb()
         self._host = host
-        self._advertised = tuple(as_list(advertised, "advertised")) or ("",) * brokers
+        self._advertised = tuple(advertised) or ("",) * brokers
         self._timeout_s = _TIMEOUT_S if timeout is None else timeout.total_seconds()
         self._most_timeouts = _MOST_TIMEOUTS if timeout is None else 1
         self._brokers: Brokers | None = None

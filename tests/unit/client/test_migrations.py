@@ -16,7 +16,7 @@ from headwater.errors import (
     StateTooNew,
     UpgradeFailed,
 )
-from headwater.log.fold import FoldedAgent, new_agent
+from headwater.log.fold import FoldedAgent, genesis, new_agent
 from headwater.producer.consistency.causality import Causality
 from headwater.producer.ownership.claim import Claimant
 from headwater.producer.sessions.working_copy import WorkingCopy
@@ -169,11 +169,15 @@ def _session(code_version: int | None, **fields: Any) -> WorkingCopy:
         inboxes=SimpleNamespace(open=lambda *_: None),
         recovery=SimpleNamespace(types=NO_TYPES),
     )
-    recovered: Any = SimpleNamespace(
+    recovered = Recovered(
+        agent=FoldedAgent(genesis("a"), {**new_document(), **fields}),
         partition=0,
         next_offset=0,
-        _state_bytes=None,
-        agent=SimpleNamespace(document={**new_document(), **fields}),
+        records=0,
+        size_bytes=0,
+        snapshots=0,
+        tail_records=0,
+        seconds=0.0,
     )
     who = Claimant(agent_id="a", session_id="s", request_id=None)
     return WorkingCopy(context, who, recovered)

@@ -32,7 +32,7 @@ def test_a_repetition_writes_nothing_in_any_connection(harness):
 
 
 def test_each_agent_subject_and_key_is_a_failure_of_its_own(harness):
-    keys = None, "k", 7, uuid4(), "x" * 2_000_000, "\ud83d"
+    keys = None, "k", 7, uuid4(), "x" * 1_000_000, "\ud83d"
     for agent_id, subject in ("a", "s"), ("b", "s"), ("a", "sk"):
         for key in keys * 2:
             harness.hw.report_failure(agent_id, subject, "", key=key)

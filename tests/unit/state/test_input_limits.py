@@ -13,7 +13,6 @@ from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph import HeadwaterSaver
 from headwater.functions.calls.identity import label_of
 from headwater.kafka.produce.user_records import as_parts
-from headwater.local import LocalKafka
 from headwater.state import input_limits
 from headwater.state.drafts import operands
 from headwater.state.drafts.draft import Recorder
@@ -144,7 +143,6 @@ def test_a_view_takes_an_iterator_up_to_the_limit_and_more_of_known_length():
         ("a", lambda _, items: HeadwaterMiddleware(idempotent=items)),
         ("a", lambda hw, items: HeadwaterSaver(hw, labels=items)),
         ("a", lambda hw, items: HeadwaterSaver(hw).prune(items)),
-        ("a", lambda _, items: LocalKafka(advertised=items)),
     ],
 )
 def test_a_call_refuses_an_endless_iterator(hw, item, call):

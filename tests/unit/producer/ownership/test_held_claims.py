@@ -38,6 +38,10 @@ class Heads(HeadsOnly):
         yield list(recovered)
 
 
+def look_heads(heads, _partition, keys):
+    return [heads.recover_or_empty(key.decode()) for key in keys]
+
+
 class ReleasingLease:
     """Notes the agents that are released."""
 
@@ -54,6 +58,7 @@ class ReleasingLease:
 def test_an_agent_that_cannot_be_read_holds_up_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     """They are in different partitions."""
     monkeypatch.setattr(held_claims, "HeadsOnly", Heads)
+    monkeypatch.setattr(held_claims, "look_heads", look_heads)
     lease: Any = ReleasingLease()
     claims = Claims(Config(bootstrap_servers="127.0.0.1:1"), 8, lease)
     claims.add({})

@@ -298,7 +298,8 @@ def test_the_partitions_share_the_caches(partitions):
 
 def test_the_option_reaches_the_compactor(monkeypatch):
     served = []
-    monkeypatch.setattr(app, "serve", lambda _config, _role, run, *_: served.append(run.__self__))
+    monkeypatch.setattr(app, "serve", lambda _config, _role, work, *_: work(None))
+    monkeypatch.setattr(Compactor, "run", lambda compactor, _: served.append(compactor))
     app.run(Config(bootstrap_servers="127.0.0.1:1"), cache_bytes=1000)
     assert served[0]._settings.cache._limit_bytes == 400
 
