@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.threads import wait_until
 from headwater.errors import OutdatedService
 from headwater.fleet.records import AgentReport, NodeMode, ProcessRole, Route, RouteStatus
 from headwater.wire import FORMAT
@@ -15,6 +16,7 @@ if TYPE_CHECKING:  # `--help` does not load Kafka's client
     from headwater.fleet.nodes import NodeProcess, NodeTable
 
 HISTORY_S = 60.0
+_LOOK_AGAIN_S = 1.0
 
 
 @dataclass(slots=True)
@@ -105,13 +107,32 @@ def read_nodes(
 
 def outdated_processes(processes: list[ProcessView]) -> list[str]:
     """The role and name of each live process whose release cannot read the newest format."""
-    outdated = (p for p in processes if p.is_live and p.process and p.process.format < FORMAT)
-    return sorted({f"{p.role.value.lower()} {p.node_id!r}" for p in outdated})
+    return sorted({f"{p.beat.role.value.lower()} {p.node_id!r}" for p in _outdated(processes)})
+
+
+def _outdated(processes: list[ProcessView]) -> list[NodeProcess]:
+    return [p.process for p in processes if p.is_live and p.process and p.process.format < FORMAT]
 
 
 def check_no_outdated(config: Config) -> None:
-    """Raise :class:`OutdatedService` while a live process cannot read the newest format."""
-    if outdated := outdated_processes(read_processes(config)):
+    """Raise :class:`OutdatedService` while a live process cannot read the newest format.
+
+    Such a process may just have been killed. So this waits for its next heartbeat, or else until
+    its lease has expired, but for at most `HISTORY_S`.
+    """
+    processes = read_processes(config)
+
+    def last_beats() -> set[tuple[bytes, int]]:
+        return {(each.incarnation, each.beat.sent_at) for each in _outdated(processes)}
+
+    def is_decided() -> bool:
+        nonlocal processes
+        processes = read_processes(config)
+        return not last_beats() or not last_beats() <= first_beats
+
+    if first_beats := last_beats():
+        wait_until(is_decided, _LOOK_AGAIN_S, HISTORY_S)
+    if outdated := outdated_processes(processes):
         raise OutdatedService(
             f"these processes run a release that cannot read format {FORMAT}: "
             f"{', '.join(outdated)}; upgrade or stop them, and try again. A killed one counts "
