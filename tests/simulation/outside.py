@@ -74,7 +74,8 @@ class Tool:
                 if made:
                     raise
                 continue
-            ledger = state.tool_contexts.get("headwater.effects", {})
+            entries = state.tool_contexts.get("headwater.effects", {})
+            ledger = {key: entries[key] for key in entries if not key.startswith("headwater.note.")}
             finished = {key for key, entry in ledger.items() if entry[5] is not None}
             if not finished <= made <= ledger.keys():
                 raise BrokenPromise(
