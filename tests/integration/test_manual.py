@@ -4,6 +4,7 @@ import os
 import re
 import runpy
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -11,14 +12,19 @@ import pytest
 import headwater
 from headwater.testing import crash_at_every_point
 from tests.support.clusters import fresh_config, ours
-from tests.support.processes import ROOT, Program, environment, programs
+from tests.support.processes import ROOT, Program, environment, eventually, programs
 
-pytestmark = [pytest.mark.kafka, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.kafka, pytest.mark.timeout(400)]
 
 
 def blocks(page, language):
     text = (ROOT / page).read_text(encoding="utf-8")
     return re.findall(rf"^```{language}\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+
+
+def program(page, name):
+    [code] = [each for each in blocks(page, "python") if each.startswith(f"# {name}\n")]
+    return code
 
 
 @pytest.fixture
@@ -40,7 +46,7 @@ def follow(page, terminal, variables=None):
     variables = variables or environment(terminal.config)
     variables.pop("HEADWATER_NODE_ID", None)
     shell = Program(terminal.spawn("shell", ["sh", "-ec", f"exec > output\n{script}"], variables))
-    shell.await_status(0, 180)
+    shell.await_status(0, 300)
     output = Path("output").read_text()
     for shown in blocks(page, "text"):
         assert re.search(".*".join(map(re.escape, shown.split("..."))), output), output
@@ -48,7 +54,7 @@ def follow(page, terminal, variables=None):
 
 
 def test_the_readmes_second_process_recovers_the_state(terminal):
-    Path("notes.py").write_text(blocks("README.md", "python")[0])
+    Path("notes.py").write_text(program("README.md", "notes.py"))
     for number, shown in enumerate(["[]", "['read page 1']"]):
         words = [sys.executable, "notes.py"]
         run = Program(terminal.spawn(f"notes-{number}", words, environment(terminal.config)))
@@ -57,22 +63,31 @@ def test_the_readmes_second_process_recovers_the_state(terminal):
         assert f"`{shown}`" in (ROOT / "README.md").read_text()
 
 
-def test_the_readmes_order_is_refunded(terminal):
-    Path("order.py").write_text(blocks("README.md", "python")[1])
-    up = terminal.start("up", "headwater", ["up", "order.py", "--console", "off"])
-    follow("README.md", terminal)
-    with (
-        headwater.connect(terminal.config) as hw,
-        pytest.raises(headwater.AgentFailed, match="not approved"),
-    ):
-        hw.result("order-7", timeout=60)
-    assert re.findall(r"(charge|refund) 4900", up.log.read_text()) == ["charge", "refund"]
+def test_the_readmes_loop_continues_after_a_restart(terminal):
+    Path("reader.py").write_text(program("README.md", "reader.py"))
+    up = ["up", "reader.py", "--console", "off"]
+    first = terminal.start("first", "headwater", up)
+    with ThreadPoolExecutor(1) as second_terminal, headwater.connect(terminal.config) as hw:
+        output = second_terminal.submit(follow, "README.md", terminal)
+        eventually(lambda: pages_read(hw) > 2, 120, "the loop has begun")
+        first.end()
+        assert pages_read(hw) < 40
+        terminal.start("second", "headwater", up)
+        assert output.result().endswith("done\n")
+        assert hw.get("reader-1").state.messages == [f"read page {n}" for n in range(1, 41)]
+
+
+def pages_read(hw):
+    try:
+        return len(hw.get("reader-1").state.messages)
+    except headwater.AgentNotFound:
+        return 0
 
 
 @pytest.mark.parametrize("answer", [True, False])
-def test_the_readmes_accounts_are_right_after_any_crash(answer, tmp_path):
+def test_the_tutorials_accounts_are_right_after_any_crash(answer, tmp_path):
     (tmp_path / "order.py").write_text(
-        blocks("README.md", "python")[1].replace("flush=True", "key")
+        program("docs/tutorial.md", "order.py").replace("flush=True", "key")
     )
     bank = set()
     names = {"print": lambda *transfer: bank.add(transfer)}
@@ -93,17 +108,24 @@ def test_the_replay_guide_gets_the_same_hashes_back(terminal, headwater_kafka):
     assert Path("before").read_text().count(" 20 ") == 3
 
 
-@pytest.mark.parametrize("services", ["detect, heal, node run app.py", "up app.py --reload"])
 @pytest.mark.long
-def test_the_tutorials_agent_survives_the_kill(terminal, services):
-    Path("app.py").write_text(blocks("docs/tutorial.md", "python")[0])
-    for words in map(str.split, services.split(", ")):
-        terminal.start(words[0], "headwater", words)
+def test_the_tutorials_agents_survive_their_kills(terminal, headwater_kafka):
+    ours(headwater_kafka)  # the feed's topic has a fixed name
+    terminal.start("up", "headwater", ["up", "--console", "off"])
     output = follow("docs/tutorial.md", terminal)
-    assert "Hello, Ada" in output
-    assert "Hello, world" in output
     assert re.search(r"SUCCEEDED +node north", output)
+    assert re.findall(r"(charge|refund) 4900", output) == ["charge", "refund"]
+    check_tutorials_bills()
     with headwater.connect(terminal.config) as hw:
-        assert hw.locate("amazon").node_id == "south"
-        assert hw.recover("amazon").state.messages == [f"summary {n}" for n in range(1, 9)]
-    assert Path("amazon.calls").read_text().count("page 1\n") == 1
+        for river in ("nile", "amazon"):
+            summaries = hw.recover(river).state.data["summaries"]
+            assert summaries == [f"summary {n}" for n in range(1, 9)]
+        with pytest.raises(headwater.AgentFailed, match="not approved"):
+            hw.result("order-7", timeout=60)
+
+
+def check_tutorials_bills():
+    for river in ("nile", "amazon"):
+        calls = Path(f"{river}.calls").read_text().splitlines()
+        assert set(calls) == {f"page {n}" for n in range(1, 9)}
+        assert len(calls) <= 9

@@ -5,13 +5,12 @@ HEADWATER_TEST_PYTHONS lists the interpreters, separated by spaces. The default 
 
 import os
 import sys
-from pathlib import Path
 
 import pytest
 
 import headwater
 from headwater.process.supervise import ChildProcesses
-from tests.integration.test_manual import blocks, follow
+from tests.integration.test_manual import check_tutorials_bills, follow
 from tests.packaging.test_wheel import OUTSIDE, ROOT, built, check_demo, run, wheel  # noqa: F401
 from tests.support.processes import Program
 
@@ -38,10 +37,9 @@ def test_the_demo_and_the_tutorial_run(python, source, request, tmp_path, monkey
     assert headwater.__version__ in run(installed / "headwater", "--version", cwd=project)
     check_demo(installed, project, [])
 
-    Path("app.py").write_text(blocks("docs/tutorial.md", "python")[0])
     with ChildProcesses(tmp_path) as terminal:
-        up = Program(terminal.spawn("up", ["headwater", "up", "app.py", "--reload"], os.environ))
+        up = Program(terminal.spawn("up", ["headwater", "up"], os.environ))
         up.await_logged("Ctrl-C stops everything")
-        assert "Hello, Ada" in follow("docs/tutorial.md", terminal, dict(os.environ))
+        follow("docs/tutorial.md", terminal, dict(os.environ))
         up.end()
-    assert Path("amazon.calls").read_text().count("page 1\n") == 1
+    check_tutorials_bills()
