@@ -9,9 +9,10 @@
 # Programs on this machine connect with HEADWATER_BOOTSTRAP_SERVERS=127.0.0.1:19092,127.0.0.1:19093,127.0.0.1:19094.
 # See docs/deployment.md.
 #
-# Put variables into compose/.env:
+# Put variables into compose/.env. Every container but the brokers gets all of them, and refuses a misspelt one.
 # - A second fleet needs its own COMPOSE_PROJECT_NAME, KAFKA_1_PORT to KAFKA_3_PORT, CONSOLE_PORT and WEB_PORT. Keep them
-#   in another file, and pass it to each command with --env-file. Beside `headwater up`, change only the last two.
+#   in another file in this folder, with ENV_FILE set to its name, and pass it to each command with --env-file. Beside
+#   `headwater up`, change only the last two ports.
 # - HEADWATER_CONFIG is an absolute path. HEADWATER_ENCRYPTION_KEY holds the key itself, because no key file is mounted.
 # - HEADWATER_CONSOLE_TOKEN and HEADWATER_WEB_TOKEN are random at each start unless you set them.
 # - Leave HEADWATER_KAFKA_* unset with these brokers. They have no login, so every user of the machine can change all
@@ -23,6 +24,7 @@
 # round: docker compose -f compose/compose.yaml run --rm demo python -m compose.demo second
 #
 # To keep a node's emergency checkpoints, mount a volume at its /data.
+# It needs Compose 2.24 or newer.
 # Old versions of Podman start all containers at once. A container that fails for that reason restarts.
 # tests/packaging/test_compose.py has run this file with Compose 5.5 on Podman 4.3, but not on Docker's own engine, and
 # not with `up --build`.
@@ -31,14 +33,18 @@ name: headwater
 x-headwater: &headwater
   image: ${HEADWATER_IMAGE:-localhost/headwater:latest}
   pull_policy: never
+  env_file:
+    - {path: "${ENV_FILE:-.env}", required: false}
   environment: &environment
     HEADWATER_BOOTSTRAP_SERVERS: ${EXTERNAL_KAFKA:-kafka-1:9092,kafka-2:9092,kafka-3:9092}
     HEADWATER_PROFILE: ${HEADWATER_PROFILE:-default}
     HEADWATER_REPLICATION: ${HEADWATER_REPLICATION:-3}
     HEADWATER_BACKUP: ${HEADWATER_BACKUP:-/backup}
     HEADWATER_METRICS_LISTEN: 0.0.0.0:19400
-    # Those without a value are passed on if they are set. They are all the other settings of docs/configuration.md,
-    # except HEADWATER_NODE_ID, which must differ between containers.
+    # Empty means unset. Each container needs its own id, and only `web` needs the token.
+    HEADWATER_NODE_ID: ""
+    HEADWATER_WEB_TOKEN: ""
+    # Those without a value can also be set in the shell. They are all the other settings of docs/configuration.md.
     HEADWATER_CONFIG:
     HEADWATER_PREFIX:
     HEADWATER_PARTITIONS:
@@ -94,7 +100,7 @@ x-headwater: &headwater
     HEADWATER_CONSOLE_TOKEN:
     HEADWATER_CONSOLE_USER_HEADER:
     HEADWATER_CONSOLE_PROXIES:
-    # Compose has no wildcards. Other Kafka properties, and the table `topics`, belong in the configuration file.
+    # Compose has no wildcards for the shell. Other Kafka properties, and the table `topics`, belong in compose/.env.
     HEADWATER_KAFKA_SECURITY_PROTOCOL:
     HEADWATER_KAFKA_SASL_MECHANISM:
     HEADWATER_KAFKA_SASL_USERNAME:
@@ -110,7 +116,7 @@ x-headwater: &headwater
     HEADWATER_KAFKA_SSL_CERTIFICATE_PEM:
     HEADWATER_KAFKA_SSL_KEY_PEM:
     HEADWATER_KAFKA_SSL_KEY_PASSWORD:
-    # Compose drops all other names. These misspellings of the key are passed on, so that the containers refuse them.
+    # Compose drops the shell's other names. These misspellings of the key are passed on, so that the containers refuse them.
     HEADWATER_ENCRYPTION_KEYS:
     HEADWATER_ENCRYPTION_KEY_FILE:
     HEADWATER_ENCRYPTIONKEY:
@@ -119,8 +125,6 @@ x-headwater: &headwater
     HEADWATER_ENCRYPTION:
     HEADWATER_MASTER_KEY:
     HEADWATER_KEY:
-    # They refuse this removed setting, too.
-    HEADWATER_MAX_CHANGE_BYTES:
     AWS_ACCESS_KEY_ID:
     AWS_SECRET_ACCESS_KEY:
     AWS_SESSION_TOKEN:
@@ -152,6 +156,7 @@ x-headwater: &headwater
 
 x-kafka: &kafka
   <<: *headwater
+  env_file: []
   environment:
     KAFKA_HEAP_MB: ${KAFKA_HEAP_MB:-384}
     HEADWATER_DISK_SYNC:

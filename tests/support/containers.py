@@ -72,9 +72,9 @@ class ComposeProject(DockerCompose):
     @cached_property
     def compose_command_property(self) -> list[str]:
         ports = {f"KAFKA_{n}_PORT": str(port) for n, port in enumerate(self.broker_ports, start=1)}
-        ports["WEB_PORT"] = str(self.web_port)
+        ports |= {"CONSOLE_PORT": str(self.console_port), "WEB_PORT": str(self.web_port)}
         return [
-            *isolated(HEADWATER_IMAGE=self.image, CONSOLE_PORT=str(self.console_port), **ports),
+            *isolated(HEADWATER_IMAGE=self.image, ENV_FILE=os.devnull, **ports),
             *self._program,
             f"--file={ROOT / 'compose/compose.yaml'}",
             f"--project-name={self.name}",
