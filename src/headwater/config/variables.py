@@ -20,6 +20,8 @@ _OTHERS = (
     *("KAFKA_SECURITY_PROTOCOL", "KAFKA_SASL_MECHANISM"),
     *("KAFKA_SASL_USERNAME", "KAFKA_SASL_PASSWORD"),
 )
+_REMOVED = ("HEADWATER_MAX_CHANGE_BYTES",)
+"""Former variables without a successor. The name that each resembles has another meaning."""
 _PROPERTY_TABLES = ("KAFKA", "TOPICS")
 _QUALIFIERS = ("FILE", "PATH", "URL", "URI", "DIR", "LOCATION")
 _ABOUT_THE_KEY = re.compile(r"CRYPT|^(ENC|MASTER|SECRET|DATA|AES)?KEYS?(FILE|PATH)?$")
@@ -38,6 +40,8 @@ def refuse_misspelling(variable: str, settings: Collection[str]) -> None:
     """Raise :class:`ConfigError` if a variable resembles one of Headwater's, but is none of them.
     One that resembles none may be the application's own.
     """
+    if variable in _REMOVED:
+        raise ConfigError(f"the variable {variable} was removed; unset it")
     if meant := _meant(variable, tuple(settings)):
         # A malformed line of an environment file leaves the value in the name.
         shown = ascii(re.sub(r"(?s)(?<=\w)[:\s]\s*\S.*", "...", variable))

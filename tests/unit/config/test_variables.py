@@ -87,7 +87,7 @@ def test_the_variables_of_other_programs_are_ignored():
         ("CHECKPOINT_TRIGGER", "HEADWATER_CHECKPOINTS_TRIGGER"),
         ("CHECKPOINT_INTERVAL", "HEADWATER_CHECKPOINTS_INTERVAL"),
         ("CHECKPOINT_STEPS", "HEADWATER_CHECKPOINTS_EVERY_STEPS"),
-        ("MAX_CHANGE_BYTES", "unset it"),
+        ("MAX_CHANGE_BYTES", "was removed; unset it"),
     ],
 )
 def test_a_former_variable_is_refused(former, remedy):
@@ -113,7 +113,7 @@ def test_no_variable_of_this_project_is_refused():
     }
     # HEADWATER_BOOTSTRAP is the beginning of a name, and the other one would be read as a path.
     used -= {"HEADWATER_BOOTSTRAP", "HEADWATER_CONFIG"}
-    # Compose passes these on, to be refused.
+    # These are named only to be refused.
     used -= {f"HEADWATER_{name}" for name in (*KEY_NAMES, "MAX_CHANGE_BYTES")}
     assert "HEADWATER_CRASH_AT" in used
     stored_settings(dict.fromkeys(used, "1"), Settings.__annotations__)
