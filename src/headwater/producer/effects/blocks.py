@@ -509,6 +509,22 @@ class EffectBlock:
         check_arguments(call)
         return True
 
+    def _adopting_inputs(self, call: partial[Any]) -> LedgerEdit | None:
+        """The edit that gives a confirmed key the inputs of its first repetition, so that it takes
+        no others later. None for any other effect.
+        """
+        if not self._explicit or self._note is not None:
+            return None
+        inputs, token = self._inputs_of(call, self._idempotent), self.token
+        outputs = inputs.changeable()
+        note = StepCall(0, self._idempotent, inputs.digest(outputs), outputs)
+
+        def adopt(entries: LedgerEntries, _: StateView) -> None:
+            if (effect := entries.get(self._key)) is not None and effect.token == token:
+                entries.put(effect, note)
+
+        return adopt
+
     def _handle_other_inputs(self, note: StepCall) -> None:
         """Raise for other inputs, unless the call is idempotent and has no key: repeat that."""
         if self._position is None:
@@ -752,6 +768,8 @@ class Effect(EffectBlock):
         if self._replay_failure(bound):
             self._prepare()
         if not self._must_call(bound):
+            if adopt := self._adopting_inputs(bound):
+                self._writer.write(adopt, expires=False)
             return cast("T", self._recorded_result())
         # This raises before the call if its outcome could not be written, as inside a change.
         self._writer.write()
@@ -821,6 +839,8 @@ class AsyncEffect(EffectBlock):
         if self._replay_failure(bound):
             await self._prepare()
         if not self._must_call(bound):
+            if adopt := self._adopting_inputs(bound):
+                await self._writer.write_async(adopt, expires=False)
             return cast("T", self._recorded_result())
         # This raises before the call if its outcome could not be written, as inside a change.
         await self._writer.write_async()

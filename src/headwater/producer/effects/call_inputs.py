@@ -83,6 +83,19 @@ class CallInputs:
         names = before.keys() | after.keys()
         return tuple(sorted(name for name in names if after.get(name) != before.get(name)))
 
+    def changeable(self) -> tuple[str, ...]:
+        """The names of the inputs that the call could change, if it was made elsewhere: mutable
+        values, and the captured variables that a function could assign with ``nonlocal``.
+        """
+        is_lambda = getattr(self._call.func, "__name__", "") == "<lambda>"
+        names = []
+        for name, value in self._inputs_before:
+            owner, _, variable = name.rpartition(".")
+            is_assignable = variable.startswith("captured ") and (bool(owner) or not is_lambda)
+            if is_assignable or not _is_hashable(value):
+                names.append(name)
+        return tuple(sorted(names))
+
     def digest(self, without: Collection[str]) -> bytes:
         """One digest of the inputs as they were before the call, ``without`` the named ones.
 
@@ -101,6 +114,15 @@ class CallInputs:
 def _digests(inputs: list[NamedInput]) -> dict[str, bytes]:
     """By name, the digest of each input that holds data."""
     return {name: digest for name, value in inputs if (digest := _digest(value))}
+
+
+def _is_hashable(value: Any) -> bool:
+    """Unlike ``isinstance(value, Hashable)``, this looks into tuples and frozen objects."""
+    try:
+        hash(value)
+    except _NOT_DATA:
+        return False
+    return True
 
 
 def _identities(inputs: list[NamedInput]) -> list[tuple[str, int]]:

@@ -99,8 +99,9 @@ class EffectLedger:
         Notes:
         - Your code must produce the same key after a crash. Using a recorded key with another name
           raises ``ChangeRejected``. With other arguments or captured variables it raises
-          ``CodeMismatch``, unless it is ``generated`` or was confirmed. The key
-          ``headwater.clean-up`` and keys that begin with ``headwater.note`` are reserved.
+          ``CodeMismatch``, unless it is ``generated``. A confirmed key compares only immutable
+          values, with those of its first repetition. The key ``headwater.clean-up`` and keys that
+          begin with ``headwater.note`` are reserved.
         - An effect expires when the agent next makes an effect after its time is over. A class with
           ``on_failure`` keeps its non-idempotent effects with a key until the agent has finished.
           With ``keeps_effects = False`` in the class, or a generated key, only ``effects_keep``

@@ -162,3 +162,45 @@ def test_decide_effects_lets_a_class_end():
     with Harness(kind := losing_a_reply([], headwater.Done(7), decide_effects=decide)) as h:
         h.start("o", kind=kind)
         assert h.result("o") == 7
+
+
+@pytest.mark.parametrize("spelling", CALLS)
+@pytest.mark.parametrize(("second", "status"), [(100, "done"), (900, "paused")])
+def test_a_confirmed_key_takes_no_other_arguments_either(spelling, second, status):
+    class LosingBank(list):
+        def append(self, cents):
+            super().append(cents)
+            raise TimeoutError
+
+    kind = payer(paid := LosingBank(), CALLS[spelling])
+    kind.decide_effects = lambda _, agent, __: agent.effect.confirm("pay", 100)
+    with Harness(kind, retry=True) as h:
+        h.start("p", kind=kind, task=[100, second])
+        h.advance("1m")
+        assert (h.status("p"), paid) == (status, [100])
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_confirmed_key_ignores_what_its_call_may_have_changed(is_async):
+    def pay(cents, books):
+        books.append(cents)
+        raise TimeoutError
+
+    def ask(cents, books):
+        def program(agent):
+            with agent.effect("pay", key="pay") as effect:
+                return effect.run(pay, cents, books)
+
+        async def async_program(agent):
+            async with agent.effect("pay", key="pay") as effect:
+                return await effect.run(pay, cents, books)
+
+        return h.call("loop", async_program if is_async else program)
+
+    with Harness() as h:
+        with pytest.raises(TimeoutError):
+            ask(100, [])
+        h.call("loop", lambda agent: agent.effect.confirm("pay", "receipt"))
+        assert ask(100, [100]) == ask(100, [100, 5]) == "receipt"
+        with pytest.raises(headwater.CodeMismatch, match="other arguments"):
+            ask(900, [])
