@@ -57,6 +57,7 @@ MISSED_AFTER_S = 60
 
 _CLOCK_SKEW_S = 300
 """Clocks that differ by less only delay runs."""
+_NEVER_S = 2**63 - 1
 _PREFIX = f"{SCHEDULE_KIND}:"
 _LONGEST_NAME_BYTES = 400
 
@@ -71,7 +72,7 @@ class Schedule:
 
     Notes:
     - A schedule is a hosted agent with the id ``headwater.schedule:NAME`` and the kind
-      ``headwater.schedule``. Its state has a fixed size.
+      ``headwater.schedule``. Its state does not grow with its runs.
     - Between runs, a schedule waits and eventually sleeps. The compactor wakes it, so a sleeping
       schedule is late while the compactor is down.
     - Agent listings and ``recover_many()`` omit schedules, unless you ask for their kind or id.
@@ -84,13 +85,13 @@ class Schedule:
     - A name is printable text of up to 400 bytes. A definition can have up to 63 labels, and must
       fit in ``max_message_bytes``.
     - When you create or resume a schedule, or change its ``cron`` or ``zone``, it counts from that
-      moment by your process's clock. Earlier runs that have not started are dropped. Any other
-      change also applies to missed runs.
+      moment by your process's clock. Runs that were due before a change stay due, and get the new
+      definition. A pause drops them.
     - A run that is due just as you pause, change or delete the schedule may still start with the
       old definition.
     - The task keeps the state version that ``hw.start`` would have given it. Later runs are
       upgraded from that version.
-    - If another agent has or once had a run's id, that run does not start.
+    - A run's id is started only once, also if you have started it yourself.
     - The node's clock decides when a run is due. If that clock is ahead, runs start early, and are
       not repeated when their real time comes.
     - When a node finds a schedule more than five minutes ahead of its own clock, it logs a warning
@@ -139,6 +140,27 @@ class Schedule:
     last_run_id: str | None
 
 
+class DuePeriod(msgspec.Struct, frozen=True):
+    """The due times of one expression, after ``after_s`` and up to ``until_s``."""
+
+    cron: str
+    zone: str
+    after_s: int
+    until_s: int
+
+    def next_after(self, at_s: int) -> int | None:
+        """The first due time after ``at_s``, if there is one."""
+        due_s = Cron(self.cron, self.zone).next_after(max(at_s, self.after_s))
+        return due_s if due_s <= self.until_s else None
+
+    def last_until(self, at_s: int) -> int | None:
+        """The last due time up to ``at_s``, if there is one."""
+        times, until_s = Cron(self.cron, self.zone), min(at_s, self.until_s)
+        if times.next_after(self.after_s) > until_s:
+            return None
+        return times.last_in(self.after_s, until_s)
+
+
 class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
     """A schedule's whole state. Times are seconds since 1970."""
 
@@ -153,7 +175,7 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
     overlap: str
     paused: bool = False
     after_s: int
-    """Due times up to this one have been dealt with. It never decreases."""
+    """Due times of ``cron`` up to this one have been dealt with. It never decreases."""
     last_s: int | None = None
     is_starting: bool = False
     """The run of ``last_s`` is decided, and may not have been started yet."""
@@ -161,6 +183,8 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
     """The user's spelling, if ``cron`` is a translation of it."""
     rewound_s: int | None = None
     """Replaces ``after_s`` while that is in the future, where a wrong clock has put it."""
+    former_times: list[DuePeriod] = []
+    """The times that had unstarted runs when they were replaced, oldest first."""
 
     @classmethod
     def of(cls, document: Document) -> Self:
@@ -178,9 +202,19 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
         written = self.written_cron or ""  # an earlier release changes only `cron`
         return written if portable(written) == self.cron else self.cron
 
+    @property
+    def _backlog(self) -> list[DuePeriod]:
+        """``former_times``, unless an earlier release, which ignores them, has continued since."""
+        former = self.former_times
+        return former if former and former[-1].until_s == self.after_s else []
+
+    def fields(self) -> dict[str, Any]:
+        """As a state holds them."""
+        return msgspec.structs.asdict(self) | _stored(self.former_times)
+
     def with_(self, fields: Mapping[str, Any]) -> Self:
         """With other values for some fields."""
-        return msgspec.convert({**msgspec.structs.asdict(self), **fields}, type(self))
+        return msgspec.convert({**self.fields(), **fields}, type(self))
 
     def changed_by(self, messages: Iterable[Message]) -> Self:
         """After messages of `CHANGES`. New times, and a resumption, count from their message on."""
@@ -189,8 +223,14 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
             before, plan = plan, plan.with_(message.payload)
             if (before.times, before.paused) != (plan.times, plan.paused):
                 after_s = max(plan.after_s, int(message.sent_at.timestamp()))
-                plan = plan.with_({"after_s": after_s, "rewound_s": None})
+                former = [] if before.paused or plan.paused else before._replaced_at(after_s)
+                plan = plan.with_({"after_s": after_s, "rewound_s": None} | _stored(former))
         return plan
+
+    def _replaced_at(self, until_s: int) -> list[DuePeriod]:
+        """What ``former_times`` should be after the present times have ended."""
+        former = [*self._backlog, DuePeriod(self.cron, self.zone, self.after_s, until_s)]
+        return former if any(times.last_until(until_s) for times in former) else []
 
     def rewound_at(self, now_s: int) -> int | None:
         """What ``rewound_s`` should be. ``after_s`` is kept, because the wrong clock may be this
@@ -201,21 +241,38 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
         position_s = self.after_s if self.rewound_s is None else self.rewound_s
         return now_s if position_s > now_s + _CLOCK_SKEW_S else self.rewound_s
 
-    def passing(self, due_s: int) -> dict[str, int]:
+    def passing(self, due_s: int) -> dict[str, Any]:
         """The fields that record that a due time has been dealt with."""
-        return {"after_s" if due_s > self.after_s else "rewound_s": due_s}
+        if due_s > self.after_s:
+            return {"after_s": due_s} | _stored([])
+        if self.rewound_s is not None:
+            return {"rewound_s": due_s} | _stored([])
+        return _stored(
+            msgspec.structs.replace(times, after_s=max(times.after_s, due_s))
+            for times in self._backlog
+            if times.until_s > due_s
+        )
 
     def next_due(self, now_s: int) -> int:
         """The next due time that the ``missed`` policy does not skip."""
-        times, missed_s = self.times, now_s - MISSED_AFTER_S
-        after_s = self.rewound_at(now_s) or self.after_s
-        first_s = times.next_after(after_s)
+        missed_s, rewound_s = now_s - MISSED_AFTER_S, self.rewound_at(now_s)
+        present = DuePeriod(self.cron, self.zone, rewound_s or self.after_s, _NEVER_S)
+        periods = [present] if rewound_s else [*self._backlog, present]
+
+        def next_after(at_s: int) -> int:
+            return min(filter(None, (period.next_after(at_s) for period in periods)))
+
+        first_s = next_after(0)
         if first_s > missed_s or self.missed == "all":
             return first_s
-        timely_s = times.next_after(missed_s)
+        timely_s = next_after(missed_s)
         if timely_s <= now_s or self.missed == "skip":
             return timely_s
-        return times.last_in(after_s, missed_s)
+        return max(filter(None, (period.last_until(missed_s) for period in periods)))
+
+
+def _stored(former_times: Iterable[DuePeriod]) -> dict[str, Any]:
+    return {"former_times": [msgspec.structs.asdict(times) for times in former_times]}
 
 
 def name_of(agent_id: str) -> str:

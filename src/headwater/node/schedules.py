@@ -12,8 +12,6 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, ClassVar
 
-from msgspec.structs import asdict
-
 from headwater.client.internals import lifecycle_of
 from headwater.concurrency.clock import suspended_clock
 from headwater.config.levels import EVENTUAL
@@ -88,7 +86,7 @@ class ScheduleAgent(HostedAgent):
             _store(agent, is_starting=False)
         elif agent.state.inbox.peek(CHANGES):
             with agent.change(level=EVENTUAL) as state:
-                state.task.update(asdict(plan.changed_by(state.inbox.take(CHANGES))))
+                state.task.update(plan.changed_by(state.inbox.take(CHANGES)).fields())
         else:
             return Wait(CHANGES) if plan.paused else self._decide(agent, plan, name)
         return None
@@ -112,7 +110,7 @@ class ScheduleAgent(HostedAgent):
             log.info("run %s is skipped: %s has not finished", run_id(name, due_s), before)
             _store(agent, **plan.passing(due_s))
         else:
-            late_s = now_s - plan.times.next_after(plan.rewound_s or plan.after_s)
+            late_s = now_s - plan.with_({"missed": "all"}).next_due(now_s)  # of the oldest run
             # A schedule that catches up is late too, but its runs are young.
             age_s = now_s - runtime_of(run.agent.document).get(STARTED_AT, 0) // 1000
             if min(late_s, age_s) >= self.hw.config.max_queue_stall.total_seconds():

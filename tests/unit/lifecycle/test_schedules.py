@@ -8,6 +8,7 @@ import pytest
 
 from headwater import AgentNotFound, ConfigError, Done, HostedAgent, Migrations, TooLarge, Wait
 from headwater.config.cron import Cron, _zone_names
+from headwater.lifecycle.schedules import Schedules
 from headwater.node.schedules import ScheduleAgent
 from headwater.state.values.codec import pack
 from headwater.testing import Harness, crash_at_every_point
@@ -174,6 +175,52 @@ def test_new_times_count_from_their_change_and_a_new_task_keeps_missed_runs(harn
     assert harness.hw.schedule("job", kind=Quick, cron="@hourly", missed="all", task=True)
     harness.advance(0)
     assert hours(harness) == [4, 5]
+
+
+def change_during_outage(harness, *changes, missed):
+    """An hourly schedule gets each of these expressions after two more hours without a node."""
+    harness.hw.schedule("job", kind=Quick, cron="@hourly", missed=missed)
+    harness.advance(0)
+    for cron in changes:
+        harness._cluster.now_ms += 7_200_000
+        harness.hw.schedule("job", kind=Quick, cron=cron, missed=missed, task=cron)
+
+
+@pytest.mark.parametrize(
+    ("missed", "changes", "expected"),
+    [
+        ("latest", ["@daily"], [2]),
+        ("all", ["@daily"], [1, 2]),
+        ("skip", ["@daily"], []),
+        ("latest", ["0 3 * * *", "@daily"], [3]),
+        ("latest", ["@yearly", "@daily"], [2]),
+        ("all", ["0 4 * * *", "@daily"], [1, 2, 4]),
+    ],
+)
+def test_new_times_keep_the_runs_that_were_due_before(harness, missed, changes, expected):
+    change_during_outage(harness, *changes, missed=missed)
+    harness.advance("3h")
+    assert hours(harness) == expected
+    assert {harness.result(run) for run in harness.agents()} <= {"@daily"}
+    harness.advance("1d")
+    assert hours(harness) == [*expected, 0]
+    assert harness.state(AGENT).task["former_times"] == []
+
+
+def test_a_pause_drops_the_runs_of_former_times(harness):
+    change_during_outage(harness, "@daily", missed="all")
+    assert harness.hw.schedules()[0].next_run.hour == 1
+    harness.hw.pause_schedule("job")
+    harness.hw.resume_schedule("job")
+    harness.advance("1d")
+    assert hours(harness) == [0]
+
+
+def test_former_times_end_once_an_earlier_release_has_started_a_later_run(harness):
+    change_during_outage(harness, "@daily", missed="all")
+    plan = Schedules(harness.hw._life, list)._read(AGENT)
+    midnight_s = plan.times.next_after(plan.after_s)
+    assert plan.with_({"after_s": midnight_s}).next_due(midnight_s) == midnight_s + 86_400
 
 
 def test_a_deleted_schedule_leaves_its_runs_and_its_name_is_free(harness):
