@@ -81,7 +81,8 @@ class HostedAgent:
     - ``headwater nodes --agents`` counts the failures in a row, and ``headwater audit`` lists each
       one.
     - The node cancels an async step that times out, but it can only abandon a thread. That thread
-      can no longer change the state, but it can still make external calls.
+      can still make external calls. Its changes, effects and writes through ``self.hw`` raise,
+      except within an effect that has begun.
     - If five steps in a row return None and record nothing, and the class has no ``pause``, the
       node logs a warning and delays the next step. The delay doubles from 0.1 s up to 30 s. A
       change or another return value resets it. If the step reads its inbox, a new message ends the
@@ -131,8 +132,7 @@ class HostedAgent:
         - It runs only if the agent was claimed by a node whose code has ``on_cancel``. So an agent
           that never ran ends at once. After you deploy a class that adds the method, call
           ``hw.wake(kind=)`` so that nodes claim the sleeping agents.
-        - It runs even if effects stay unknown, and sees them in ``agent.effect.pending()``. If it
-          leaves any, the node logs a warning that names them.
+        - Unknown effects are decided before it runs, and again before the agent ends.
         """
 
     def on_failure(self, agent: Any) -> Any:

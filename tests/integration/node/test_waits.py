@@ -7,7 +7,7 @@ import secrets
 import threading
 from collections import defaultdict
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -148,6 +148,41 @@ class Single(AsyncRing):
     max_running = 1
 
 
+ACTS = {
+    "send": lambda hw, name: hw.send("silent", "late", topic=name),
+    "async send": lambda hw, name: asyncio.run(AsyncClient(hw).send("silent", "late", topic=name)),
+    "call": lambda hw, name: hw.call("silent", "late", topic=name),
+    "start": lambda hw, name: hw.start(f"{name}/late", kind=Quick),
+    "agent": lambda hw, name: enter(hw.agent(f"{name}/state")),
+    "transaction": lambda hw, name: hw.transaction(),
+    "shared": lambda hw, name: hw.shared(f"{name}/shared"),
+    "set_labels": lambda hw, name: hw.set_labels(name, {"late": "yes"}),
+    "delete": lambda hw, name: hw.delete(name),
+}
+refused_acts = {}
+
+
+class Straggler(HostedAgent):
+    """Is abandoned within an effect, and then continues."""
+
+    def step(self, agent):
+        name, refused = agent.agent_id, []
+
+        def call():
+            with suppress(headwater.SessionClosed):
+                self.hw.result("silent")
+            self.hw.send("silent", "in an effect", topic=name)
+
+        with suppress(headwater.SessionClosed), agent.effect("tell", idempotent=True) as effect:
+            effect.run(call)
+        for act_name, act in ACTS.items():
+            try:
+                act(self.hw, name)
+            except headwater.SessionClosed:
+                refused.append(act_name)
+        refused_acts[name] = refused
+
+
 @pytest.fixture(scope="module")
 def config(headwater_kafka):
     return fresh_config(headwater_kafka, partitions=1, lease="30s")
@@ -156,7 +191,8 @@ def config(headwater_kafka):
 @pytest.fixture(scope="module")
 def node(config):
     classes = Waiter, AsyncWaiter, Gatherer, FanIn, Blocker, Quick, Silent, Ring, AsyncRing, Single
-    kinds = {cls.__name__: kind_of(cls) for cls in (*classes, SelfOpener, AsyncSelfOpener)}
+    classes += SelfOpener, AsyncSelfOpener, Straggler
+    kinds = {cls.__name__: kind_of(cls) for cls in classes}
     with closing(Node(config.with_(node_id="n"), kinds, NodeSettings(threads=1))) as made:
         made.start()
         yield made
@@ -440,3 +476,12 @@ def test_they_also_end_if_only_a_route_says_so_as_in_format_3(hw):
     for method, args in (("result", ()), ("call", (1,))):
         with pytest.raises(headwater.AgentFailed, match="it crashed"):
             blocking(hw, method, "old", *args, timeout=PATIENCE_S)
+
+
+def test_an_abandoned_step_changes_no_other_agent_except_in_a_begun_effect(hw, node):
+    name = started(hw, Straggler)
+    await_wait(node, name)
+    hw.cancel(name)
+    eventually(lambda: name in refused_acts, PATIENCE_S, "the abandoned step ends")
+    assert refused_acts[name] == list(ACTS)
+    assert [each.payload for each in hw.inbox("silent") if each.topic == name] == ["in an effect"]

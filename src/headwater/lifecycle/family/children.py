@@ -11,8 +11,7 @@ Notes:
 - You can also spawn children outside of nodes, from any thread, and in a transaction.
 - Children start in batches once the change is committed. That time does not count towards the
   step's deadline. After a crash, the next owner starts the rest.
-- One change raises ``AgentExists`` if it spawns an id twice with different arguments. In a later
-  change, a spawn of that id does nothing, whatever its task: a deploy may have changed that.
+- A second spawn of an id with different arguments raises ``AgentExists``, also in a later change.
 - Children keep running when their parent finishes.
 - A child's report goes to the agent that spawned it, never to a later agent with the same id.
 - A parent keeps every child's id, even after the child expires, so that no child runs twice. If

@@ -873,6 +873,11 @@ class AsyncEffect(EffectBlock):
         return result
 
 
+def is_in_effect() -> bool:
+    """Whether the running code belongs to the call of an effect."""
+    return bool(_enclosing.get())
+
+
 def spend(entries: LedgerEntries, *keys: str) -> None:
     """Record that the program has continued past these effects."""
     for key in keys:

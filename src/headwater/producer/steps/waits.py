@@ -197,8 +197,13 @@ class StepWaits:
                 self.open.discard(wait)
 
     def _check(self, wait: AgentWait) -> None:
-        if self._error is not None and not wait.outlasts_step:
-            raise copy.copy(self._error)  # a copy, since many waits may raise it
+        if not wait.outlasts_step:
+            self.raise_if_abandoned()
+
+    def raise_if_abandoned(self) -> None:
+        """Raise the error that has ended the step, if any."""
+        if self._error is not None:
+            raise copy.copy(self._error)  # a copy, since many callers may raise it
 
     @contextmanager
     def blocking(self, wait: AgentWait) -> Iterator[None]:
@@ -238,6 +243,12 @@ def _current_task() -> object:
     if asyncio._get_running_loop() is None:
         return None
     return asyncio.current_task()
+
+
+def refuse_abandoned_step() -> None:
+    """Raise if the caller belongs to a step that its node has abandoned."""
+    if (step := _step.get()) is not None:
+        step.raise_if_abandoned()
 
 
 def refuse_own_claim(config: Config, agent_id: str) -> None:
