@@ -14,13 +14,13 @@ from headwater.fleet.sizes import pieces
 from headwater.log.lifecycle.causes import ERROR, NO_ROOM, is_cause, parse_refusal
 
 from ..context import HandedOver, RecoveryContext, unanswered
+from ..runs.journal import THROTTLE
 from .agent_mover import AgentMover, Origin, Origins, placement_steps, planned_agents
 from .agent_steps import errors_of_present_agents, kind_of
 
 _BASE_BYTES = 64 << 10
 """An agent's memory in addition to its state: session, task, buffers."""
 _REPLY_S = 30.0
-_THROTTLE_STEP = "throttle"
 
 
 # Choosing agents.
@@ -217,13 +217,13 @@ def throttle(context: RecoveryContext, node_ids: Sequence[str], rate: float, kin
         commands = []
         for node_id in detail["nodes"]:
             commands += context.command(
-                node_id, CommandKind.THROTTLE, name=_THROTTLE_STEP, arguments=arguments
+                node_id, CommandKind.THROTTLE, name=THROTTLE, arguments=arguments
             )
         replies = context.ask(commands, _REPLY_S)
         return {**detail, "problem": unanswered(commands, replies)}
 
     record = context.step(
-        _THROTTLE_STEP, act, lambda: {"nodes": list(node_ids), "rate": rate, "kind": kind}
+        THROTTLE, act, lambda: {"nodes": list(node_ids), "rate": rate, "kind": kind}
     )
     return str(record["problem"])
 
@@ -250,7 +250,7 @@ def _remove_limits(context: RecoveryContext) -> None:
     # This covers all attempts, because one that failed may have left its limits in place.
     limits: set[tuple[str, str]] = set()
     for step in context.journal.result.steps:
-        if step.name.endswith(f".{_THROTTLE_STEP}"):
+        if step.name.endswith(f".{THROTTLE}"):
             kind = step.detail.get("kind", "")
             limits.update((node_id, kind) for node_id in step.detail["nodes"])
     if not limits:

@@ -19,7 +19,7 @@ from headwater.fleet.records import Escalation, EscalationStatus, RecoveryResult
 from headwater.fleet.sizes import RECORD_BYTES
 
 from ..fleet_view import FleetView
-from ..runs.journal import RECEIVED, RecoveryJournal, bounded_record, failure_of
+from ..runs.journal import RECEIVED, RESULT, RecoveryJournal, bounded_record, failure_of
 from .delivery import (
     REPEAT_S,
     RETRY_FOR_S,
@@ -248,7 +248,7 @@ def attempts_of(result: RecoveryResult) -> list[dict[str, Any]]:
         if step.name == RECEIVED or not number.isdigit():
             continue
         attempt = attempts.setdefault(int(number), {"attempt": int(number), "steps": []})
-        if name == "result":
+        if name == RESULT:
             attempt |= step.detail
         else:
             attempt["steps"].append(step.to_record() | {"detail": step.detail})

@@ -42,6 +42,14 @@ MUST_FINISH = "must-finish"
 TO_ACKNOWLEDGE = "to-acknowledge"
 """An escalation stays open after the recovery, unless the step's ``message`` is empty."""
 
+THROTTLE = "throttle"
+"""The step of an attempt that limits nodes. Later attempts read it, to remove those limits."""
+RESULT = "result"
+"""The last step of an attempt."""
+
+LEFT_OUT = {"headwater.left_out": True}
+"""Replaces a step's detail that does not fit into the record."""
+
 _ITEMS_BYTES = 150_000
 """The room for the results of single agents in a record."""
 
@@ -220,32 +228,34 @@ def bounded_record(result: RecoveryResult, limit_bytes: int = RECORD_BYTES) -> R
     """The record, if necessary without the largest details of its steps, which are in the audit.
 
     Small details go last, because they free little room, and an instance that continues the
-    recovery reads them: the result of an attempt, or the limits that it has to remove.
+    recovery has to repeat an attempt whose results are `LEFT_OUT`.
     """
     excess_bytes = json_bytes(result) - limit_bytes
     if excess_bytes <= 0:
         return result
     steps = list(result.steps)
-    sizes = {
-        position: json_bytes(step.detail)
+    freed_bytes = {
+        position: json_bytes(step.detail) - json_bytes(LEFT_OUT)
         for position, step in enumerate(steps)
         if not _is_detail_needed(step)
     }
     # The sort is stable, so among details of one size the oldest goes first.
-    for position in sorted(sizes, key=sizes.__getitem__, reverse=True):
-        if excess_bytes <= 0:
+    for position in sorted(freed_bytes, key=freed_bytes.__getitem__, reverse=True):
+        if excess_bytes <= 0 or freed_bytes[position] <= 0:
             break
-        excess_bytes -= sizes[position]
-        steps[position] = msgspec.structs.replace(steps[position], detail={})
+        excess_bytes -= freed_bytes[position]
+        steps[position] = msgspec.structs.replace(steps[position], detail=LEFT_OUT)
     return msgspec.structs.replace(result, steps=steps)
 
 
 def _is_detail_needed(step: RecoveryStep) -> bool:
     """Whether a step's detail must stay in the record, because it is read only from there: the
-    choices of a step in progress, strikes, and facts about the whole recovery, such as its failure.
+    choices of a step in progress, strikes, what outlasts an attempt, and facts about the whole
+    recovery, such as its failure.
     """
-    belongs_to_attempt = step.name[:1].isdigit()
-    return step.state is StepState.BEGUN or "strikes" in step.detail or not belongs_to_attempt
+    attempt, _, name = step.name.partition(".")
+    outlasts_attempt = not attempt.isdigit() or name in (THROTTLE, RESULT)
+    return step.state is StepState.BEGUN or "strikes" in step.detail or outlasts_attempt
 
 
 def first_result(failure: FailureEvent, now_ms: int) -> RecoveryResult:

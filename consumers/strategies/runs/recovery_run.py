@@ -22,7 +22,7 @@ from headwater.fleet.records import FailureEvent, RecoveryStatus, RecoveryStep, 
 from ..alerts.escalation import Escalator
 from ..context import HandedOver, RecoveryContext, ServiceContext, Superseded
 from ..strategy import Strategy, StrategyResult, why_unhandled
-from .journal import MUST_FINISH, TO_ACKNOWLEDGE, RecoveryJournal, Unrecorded, failure_of
+from .journal import MUST_FINISH, RESULT, TO_ACKNOWLEDGE, RecoveryJournal, Unrecorded, failure_of
 
 log = logging.getLogger("headwater.strategies")
 
@@ -224,7 +224,7 @@ class RecoveryRun:
             attempt, _, _ = step.name.partition(".")
             if step.name[0].isdigit():
                 begun.add(attempt)
-            if step.name.endswith(".result"):
+            if step.name.endswith(f".{RESULT}"):
                 finished.add(attempt)
         return bool(begun - finished)
 
@@ -292,7 +292,7 @@ class RecoveryRun:
 
     def _attempt(self) -> StrategyResult:
         """Make one attempt, or return its recorded result."""
-        step_name = f"{self.journal.result.attempt}.result"
+        step_name = f"{self.journal.result.attempt}.{RESULT}"
         recorded = self.journal.step(step_name)
         if recorded is not None:
             return self._recorded_result(recorded)

@@ -16,6 +16,7 @@ from consumers.strategies.node_failure import NodeFailureStrategy
 from consumers.strategies.runs.journal import RecoveryJournal, bounded, bounded_record, first_result
 from headwater.concurrency.clock import suspended_clock, wall_ms
 from headwater.config import Config
+from headwater.errors import Unavailable
 from headwater.fleet.nodes import FleetNode, NodeProcess
 from headwater.fleet.records import (
     AgentResult,
@@ -213,7 +214,7 @@ def test_a_large_record_loses_the_details_of_its_oldest_steps() -> None:
     record = bounded_record(result)
     assert len(record.encode()) < MESSAGE_BYTES
     assert [step.name for step in record.steps] == [step.name for step in result.steps]
-    kept = [bool(step.detail) for step in record.steps]
+    kept = [step == whole for step, whole in zip(record.steps, result.steps, strict=True)]
     assert kept[0] and kept[-1]
     assert [key for key, _ in itertools.groupby(kept)] == [True, False, True]
 
@@ -224,6 +225,29 @@ def test_a_large_record_keeps_the_small_details_of_its_oldest_steps():
     record = bounded_record(msgspec.structs.replace(result, steps=[small, *steps(15)]))
     assert len(record.encode()) < MESSAGE_BYTES
     assert record.steps[0] == small
+
+
+def resumed(*earlier: RecoveryStep) -> RecoveryContext:
+    """The first attempt on an instance that has read a record with these steps."""
+    written = bounded_record(msgspec.structs.replace(first_result(death(), 1), steps=list(earlier)))
+    journal = RecoveryJournal(None, written, node_id="h")
+    shared = SimpleNamespace(fleet=None, config=None)
+    return RecoveryContext(shared, death(), journal, 1, print)
+
+
+def test_a_step_whose_result_was_left_out_fails_the_attempt_after_a_handover():
+    context = resumed(*steps(15))
+    with pytest.raises(Unavailable, match=r"'move\.0' has run, but its result was too large"):
+        context.step("move.0", pytest.fail)
+    assert context.step("move.13", pytest.fail) == {"agents": ["x" * 99_000]}
+
+
+@pytest.mark.parametrize("name", ["1.throttle", "1.result"])
+def test_a_record_keeps_what_later_attempts_read_even_if_it_stays_too_large(name):
+    needed = RecoveryStep(name=name, state=StepState.DONE, began_at=1, detail={"nodes": ["n" * 99]})
+    begun = msgspec.structs.replace(needed, name="2.a", state=StepState.BEGUN)
+    result = msgspec.structs.replace(first_result(death(), 1), steps=[needed, begun])
+    assert bounded_record(result, 100) == result
 
 
 def test_an_outcome_names_failed_agents_first() -> None:
