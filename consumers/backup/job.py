@@ -409,9 +409,12 @@ def run_once(
     segment_bytes: int = SEGMENT_BYTES,
     replica: Tier | None = None,
     hold: timedelta = HOLD,
+    bucket_problem: str = "",
     advance: Callable[[str], None] = lambda text: None,
 ) -> dict[int, Copies]:
     """Copy all records that the backup lacks. Returns statistics by partition.
+
+    ``bucket_problem`` is recorded in the cluster, so that retention alerts for it.
 
     Raises like :meth:`Backup.run`, and :class:`Unavailable` if brokers do not answer.
     """
@@ -423,9 +426,7 @@ def run_once(
         pins = Pins(config)
         stack.callback(pins.close)
         manifest = begin(archive, source)
-        bucket = check_bucket(tier.address)
-        _log_bucket(bucket)
-        pins.bucket_problem = bucket.problem or ""
+        pins.bucket_problem = bucket_problem
         asked_s = time.monotonic()
         ends = [source.end(INDEX, p) for p in range(source.partitions)]
         copied: dict[int, Copier] = {}

@@ -153,7 +153,8 @@ def test_the_commands_report_a_rule_or_that_the_rules_are_unchecked(
             assert found["message"] in json.loads(each.stdout)["bucket"].values()
         return [each.exit_code for each in done], found["level"], found["message"]
 
-    assert run("backup", "once", f"--to=s3://{bucket}/agents").exit_code == 0
+    once = run("backup", "once", f"--to=s3://{bucket}/agents")
+    assert once.exit_code == 1 and "PROBLEM: the backup will become unreadable" in once.stderr
     assert "'month'" in read_pins(config, [0])[0].bucket_problem
     codes, level, message = reports()
     assert (codes, level) == ([1, 1], "problem") and "after 30 days" in message

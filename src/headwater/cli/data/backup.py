@@ -81,8 +81,11 @@ def run(**options: Any) -> None:
 @json_option
 def once(
     to: str | None, replica: str | None, hold: timedelta, segment_bytes: int, as_json: bool
-) -> None:
-    """Copy what the backup does not have yet, then exit."""
+) -> Exit:
+    """Copy what the backup does not have yet, then exit.
+
+    Exits with 1 if a rule of its bucket expires or archives the backup.
+    """
     from headwater.tiers.urls import check_writable, open_tier
 
     silence_client_logs()
@@ -90,12 +93,14 @@ def once(
     app = apps.backup
     to, replica = _location(config, to), replica or config.replica
     check_writable(to, replica)
+    bucket = _checked_bucket(to)
     with ExitStack() as stack:
         copied = app.run_once(
             config,
             stack.enter_context(open_tier(to, config)),
             segment_bytes=segment_bytes,
             hold=hold,
+            bucket_problem=bucket.problem or "",
             replica=stack.enter_context(open_tier(replica, config)) if replica else None,
             advance=stack.enter_context(progress()),
         )
@@ -110,6 +115,7 @@ def once(
             f"{size(total.stored_bytes)} in {counted(total.segments, 'segment')}"
             + (f"; {counted(total.events, 'event')} not compacted yet" if total.events else "")
         )
+    return Exit.FAILED if bucket.problem else Exit.OK
 
 
 @backup.command()
