@@ -296,7 +296,8 @@ def test_on_a_new_cluster_lists_are_empty(config: Config) -> None:
     fixed = run(new, "doctor", "--fix")
     assert fixed.exit_code == Exit.OK, fixed.output
     assert "Creating topics" in fixed.stderr
-    assert run_json(new, "recover", "--all") == run_json(new, "verify") == []
+    assert run_json(new, "recover", "--all") == run_json(new, "verify", code=Exit.NOT_FOUND) == []
+    assert "nothing was verified" in run(new, "verify").stderr
     assert run_json(new, "agents") == []
 
 

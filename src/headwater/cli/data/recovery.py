@@ -188,7 +188,7 @@ def verify(agent_ids: AgentIds, as_json: bool) -> Exit:
 
     Without an ID, verifies every agent. Replays all events, from the first one or from the snapshot
     that replaces deleted ones, and compares the state with the one that recovery returns and with
-    each snapshot. Exits with 1 if anything differs, with 3 if an agent or the topics do not exist.
+    each snapshot. Exits with 1 if anything differs, with 3 if an agent is missing or there is none.
     """
     from headwater.log.messages.inboxes import is_inbox
 
@@ -196,10 +196,12 @@ def verify(agent_ids: AgentIds, as_json: bool) -> Exit:
     failures = [each for each in found if not getattr(each, "ok", False)]
     if as_json:
         emit_json([_verified_json(each) for each in found])
-        return _exit_code(failures)
     if not found:
-        say("no agents")
-        return Exit.OK
+        # An operator deletes the old topics once this passes, so finding nothing must not pass.
+        say("no agents, so nothing was verified; check the brokers and the prefix")
+        return Exit.NOT_FOUND
+    if as_json:
+        return _exit_code(failures)
     headings = ["ID", "RESULT", "VERSION", "FROM", "RECORDS", "REFUSED", "SNAPSHOTS", "STATE"]
     emit_table(headings, map(_verified_row, found), "VERSION FROM RECORDS REFUSED SNAPSHOTS")
     for each in found:
