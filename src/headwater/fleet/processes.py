@@ -16,7 +16,8 @@ if TYPE_CHECKING:  # `--help` does not load Kafka's client
     from headwater.fleet.nodes import NodeProcess, NodeTable
 
 HISTORY_S = 60.0
-_LOOK_AGAIN_S = 1.0
+_LOOKS_PER_LEASE = 3
+"""A lease has at least three heartbeats, so the first look finds a running process's next one."""
 
 
 @dataclass(slots=True)
@@ -131,7 +132,9 @@ def check_no_outdated(config: Config) -> None:
         return not last_beats() or not last_beats() <= first_beats
 
     if first_beats := last_beats():
-        wait_until(is_decided, _LOOK_AGAIN_S, HISTORY_S)
+        # Each look reads a minute of heartbeats, so their number must not grow with the lease.
+        lease_s = max(each.beat.lease_ms for each in _outdated(processes)) / 1000
+        wait_until(is_decided, lease_s / _LOOKS_PER_LEASE, HISTORY_S)
     if outdated := outdated_processes(processes):
         raise OutdatedService(
             f"these processes run a release that cannot read format {FORMAT}: "
