@@ -19,6 +19,7 @@ from contextlib import closing, suppress
 from functools import partial
 from itertools import batched
 
+from confluent_kafka import Message
 from msgspec.structs import replace
 
 from headwater.backup.pin import BACKUP_KEY, BackupPin, encode_pin
@@ -50,6 +51,7 @@ from headwater.kafka.topics.positions import (
     last_position,
     next_offset_in,
 )
+from headwater.kafka.topics.restore_mark import mark_in
 from headwater.log.messages.dead_letters import DeadLetter, decode_letter
 from headwater.log.messages.source_progress import progress_id
 from headwater.log.skips import encode_skip
@@ -267,11 +269,12 @@ class Installation:
         here = replace(
             here, identities=tuple(sorted(self.identities)), forks=tuple(sorted(self.forks))
         )
-        key = first_data_key(self._layout)
+        key, layout = first_data_key(self._layout), read_layout(self.config)
         lock.set_layout(
             encode_layout(self.partitions, max(self.identities)),
-            recorded_format(read_layout(self.config)) or OLDEST_FORMAT,  # an upgrade takes no lock
+            recorded_format(layout) or OLDEST_FORMAT,  # an upgrade takes no lock
             *([] if key is None else [encryption_headers(key)]),
+            *(each.headers() for each in _restore_marks(layout)),
             binding.binding_headers(here.rebuilding() if is_rebuilding else here),
         )
 
@@ -285,6 +288,15 @@ class Installation:
 
         ranges = [(0, part.snapshots.end) for part in staged]
         there.fill("snapshots", ranges, records())
+
+
+def _restore_marks(layout: Sequence[Message]) -> list[Message]:
+    """The records that have set or removed the mark of a restore."""
+    marks: list[Message] = []
+    for record in layout:
+        if mark_in([*marks, record]) != mark_in(marks):
+            marks.append(record)
+    return marks
 
 
 def paced_check(lock: UpgradeLock) -> Callable[[], None]:

@@ -24,8 +24,10 @@ from dataclasses import dataclass, field
 
 from headwater.backup.pin import read_pin
 from headwater.backup.restore.losses import Losses
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
+from headwater.kafka.topics.restore_mark import write_mark
 from headwater.log.messages.inboxes import is_inbox
 from headwater.upgrade.lock import UpgradeLock, locked
 from headwater.upgrade.stopped import abort_transactions
@@ -76,12 +78,15 @@ def rebuild(
     dry_run: bool = False,
     partial: bool = False,
     with_backup: bool = True,
+    doubts_effects: bool = False,
     workers: int = 1,
     advance: Callable[[str], None] = lambda text: None,
 ) -> RebuiltTables:
     """Derive and verify both tables, and replace them if they are whole or ``partial`` is set.
 
     ``workers`` is the number of processes that replay partitions. With 1, this process does.
+    If it ``doubts_effects`` and events are missing, it sets the mark of
+    :mod:`headwater.kafka.topics.restore_mark`, since those events may have recorded effects.
 
     Raises :class:`Conflict` if another process runs, :class:`TopicsReplaced` if more than the
     tables was lost, :class:`ConfigError` if the brokers would refuse the new tables, and the errors
@@ -118,6 +123,8 @@ def rebuild(
         if lock is not None and result.refused is None:
             target.check_unchanged()
             crash_point("rebuild.proved")
+            if doubts_effects and result.gaps:
+                write_mark(config, wall_ms())
             if target.forks or not result.is_whole:
                 target.forks.add(tuple(part.end for part in parts))
             for events in plan.steps() if plan else ():

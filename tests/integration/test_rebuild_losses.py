@@ -9,6 +9,8 @@ import pytest
 import headwater
 from headwater import Limit, ResultTimeout, Unprovable
 from headwater.backup.restore.losses import LOST_ERROR, Losses
+from headwater.kafka.topics.layout import read_layout
+from headwater.kafka.topics.restore_mark import mark_in, write_mark
 from headwater.log.chain import partition_of
 from headwater.log.messages.inboxes import inbox_id
 from headwater.recovery.verify import verify
@@ -115,6 +117,32 @@ def test_an_inbox_keeps_the_messages_after_the_gap_and_continues_above_all_ids(c
     assert_repeatable(config)
     with headwater.connect(config) as hw:
         assert (take(hw, "account"), take(hw, "quiet")) == (["new"], ["before", *large, "new"])
+
+
+def test_new_effects_are_unknown_after_lost_events_until_they_are_allowed(config, gap):
+    with headwater.connect(config) as hw:
+        say(hw, "payer", "opened")
+        with gap(), hw.agent("payer") as agent, agent.effect("pay") as payment:
+            payment.run(lambda: "paid")
+    lose(config)
+    assert "effects allow" in command(config, "rebuild", "--partial", "--yes").stderr
+    with (
+        headwater.connect(config) as hw,
+        hw.agent("payer") as agent,
+        pytest.raises(headwater.EffectUnknown, match="effects allow"),
+        agent.effect("pay") as payment,
+    ):
+        payment.run(lambda: pytest.fail("it pays again"))
+
+
+@pytest.mark.parametrize("marks", [[7], pytest.param([7, 0], marks=pytest.mark.long)])
+def test_a_rebuild_keeps_the_mark_of_a_restore(config, marks):
+    with headwater.connect(config) as hw:
+        say(hw, "payer", "opened")
+    for mark in marks:
+        write_mark(config, mark)
+    assert rebuild(config).replaced
+    assert mark_in(read_layout(config)) == marks[-1]
 
 
 @pytest.mark.long

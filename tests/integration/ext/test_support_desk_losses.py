@@ -84,6 +84,7 @@ def test_the_accounts_are_exact_after_a_partial_rebuild(tmp_path, monkeypatch):
         named = {*done["losses"]["lost"], *done["losses"]["lost_inboxes"]}
         named = {number for number in NUMBERS if f"ticket-{number}" in named}
         assert named <= {*QUARTERS[1]} & {*REFUNDS}  # the others have expired
+        assert command(config, "effects", "allow", "--yes").returncode == 0
         start("b")
         answer(QUARTERS[3])
         hw = stack.enter_context(headwater.connect(config))

@@ -155,7 +155,7 @@ def withdraw(agent_id: str, key: str, **options: Any) -> None:
 @effects.command()
 @change_options
 def allow(dry_run: bool, yes: bool, reason: str, as_json: bool) -> Exit:
-    """Let agents make new effects after restore-cluster.
+    """Let agents make new effects after restore-cluster or a partial rebuild.
 
     First confirm the effects that were made after the backup. This withdraws the others that the
     restore has made unknown, and starts their agents. You can run it again.

@@ -53,6 +53,9 @@ def rebuild(
     Use it after either topic was deleted, truncated or damaged. Stop all processes first. Where
     retention has deleted events, the replay starts from the backup. Every state is verified before
     the two topics are replaced. After an interruption, run it again.
+
+    Missing events may have recorded effects. So after --partial, an effect that could be made twice
+    stops its agent, until you run `headwater effects allow`.
     """
     if url and no_backup:
         raise click.UsageError("pass either --from or --no-backup")
@@ -67,6 +70,7 @@ def rebuild(
             dry_run=dry_run,
             partial=partial,
             with_backup=not no_backup,
+            doubts_effects=True,
             workers=workers or min(os.process_cpu_count() or 1, _USUAL_WORKERS),
             advance=advance,
         )
@@ -78,6 +82,8 @@ def rebuild(
             say("first, for each unprovable agent: `headwater repair AGENT --dry-run`")
             say("a repair undoes later changes: check the agent before you resend any message")
         say("next: start the services and nodes, with a new location if HEADWATER_BACKUP is set")
+        if done.gaps:
+            say("new effects stop their agents until you run `headwater effects allow`")
         if not no_backup:
             say("keep the old backup until `headwater backup verify --compare` passes the new one")
     else:

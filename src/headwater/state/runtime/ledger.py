@@ -859,7 +859,7 @@ def advice_after_restore(effects: Sequence[RecordedEffect]) -> str:
     if not any(effect.follows_restore for effect in effects):
         return ""
     return (
-        ". The cluster was restored from a backup, which may lack this call. Once you have "
+        ". A restore or a partial rebuild of the cluster may have lost this call. Once you have "
         "confirmed the calls that were made after the backup, run `headwater effects allow`"
     )
 
