@@ -49,6 +49,7 @@ _HANGS_S = 3600.0
 _QUICK_PASSES = 8
 _BUCKET_S = 60.0
 _UNCHECKED_BUCKET_S = 600.0
+_SWEEP_S = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -227,7 +228,7 @@ class Backup:
         )
 
     def _work(self, stop: threading.Event) -> None:
-        reported = time.monotonic()
+        reported = swept = time.monotonic()
         while not stop.is_set():
             began = time.monotonic()
             self._check_bucket(began)
@@ -235,7 +236,20 @@ class Backup:
             if time.monotonic() - reported > _REPORT_S:
                 reported = time.monotonic()
                 self._report()
+            if began - swept > _SWEEP_S:
+                swept = began
+                self._sweep()
             stop.wait(self._wait_s(began))
+
+    def _sweep(self) -> None:
+        """Remove the files of interrupted saves. They may hold erased content, and the erasure's
+        own sweep leaves recent ones.
+        """
+        for tier in filter(None, (self._archive.tier, self._replica_tier)):
+            try:
+                tier.sweep()
+            except HeadwaterError as error:
+                log.warning("the files of interrupted saves stay for now: %s", error)
 
     def _check_bucket(self, now_s: float) -> None:
         if self._bucket_due_s is not None and now_s < self._bucket_due_s:
