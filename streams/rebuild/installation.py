@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import batched
+from typing import Any
 
 from confluent_kafka import Message
 from msgspec.structs import replace
@@ -274,7 +275,7 @@ class Installation:
             encode_layout(self.partitions, max(self.identities)),
             recorded_format(layout) or OLDEST_FORMAT,  # an upgrade takes no lock
             *([] if key is None else [encryption_headers(key)]),
-            *(each.headers() for each in _restore_marks(layout)),
+            *_restore_marks(layout),
             binding.binding_headers(here.rebuilding() if is_rebuilding else here),
         )
 
@@ -290,13 +291,13 @@ class Installation:
         there.fill("snapshots", ranges, records())
 
 
-def _restore_marks(layout: Sequence[Message]) -> list[Message]:
-    """The records that have set or removed the mark of a restore."""
+def _restore_marks(layout: Sequence[Message]) -> list[Any]:
+    """The headers of the records that have set or removed the mark of a restore."""
     marks: list[Message] = []
     for record in layout:
         if mark_in([*marks, record]) != mark_in(marks):
             marks.append(record)
-    return marks
+    return [each.headers() for each in marks]
 
 
 def paced_check(lock: UpgradeLock) -> Callable[[], None]:
