@@ -208,13 +208,13 @@ class SchedulePlan(msgspec.Struct, frozen=True, kw_only=True):
         former = self.former_times
         return former if former and former[-1].until_s == self.after_s else []
 
-    def fields(self) -> dict[str, Any]:
-        """As a state holds them."""
+    def as_stored(self) -> dict[str, Any]:
+        """Its fields as a state holds them."""
         return msgspec.structs.asdict(self) | _stored(self.former_times)
 
     def with_(self, fields: Mapping[str, Any]) -> Self:
         """With other values for some fields."""
-        return msgspec.convert({**self.fields(), **fields}, type(self))
+        return msgspec.convert({**self.as_stored(), **fields}, type(self))
 
     def changed_by(self, messages: Iterable[Message]) -> Self:
         """After messages of `CHANGES`. New times, and a resumption, count from their message on."""

@@ -86,7 +86,7 @@ class ScheduleAgent(HostedAgent):
             _store(agent, is_starting=False)
         elif agent.state.inbox.peek(CHANGES):
             with agent.change(level=EVENTUAL) as state:
-                state.task.update(plan.changed_by(state.inbox.take(CHANGES)).fields())
+                state.task.update(plan.changed_by(state.inbox.take(CHANGES)).as_stored())
         else:
             return Wait(CHANGES) if plan.paused else self._decide(agent, plan, name)
         return None
