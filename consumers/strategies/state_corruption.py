@@ -5,7 +5,7 @@ another node, and the backup. If the owner's memory holds the last known copy, t
 copy to the log before it stops the agent.
 
 State is discarded only after all sources have answered that they cannot verify it, and a person has
-to acknowledge the loss.
+to acknowledge the loss. The agent then stays stopped, because it may have forgotten its effects.
 """
 
 from __future__ import annotations
@@ -35,9 +35,18 @@ from headwater.recovery.fallbacks import (
 )
 
 from ..detectors.audit import derived
-from .actions.agent_steps import live_route, replica_nodes, send_command, start, stop
+from .actions.agent_steps import (
+    keep_stopped,
+    kind_of,
+    live_route,
+    replica_nodes,
+    send_command,
+    start,
+    stop,
+)
 from .actions.index_repair import repair_life, repair_pages
 from .context import RecoveryContext
+from .runs.journal import TO_ACKNOWLEDGE
 from .strategy import StrategyResult
 
 LOST = "lost"
@@ -93,7 +102,10 @@ class StateCorruptionStrategy:
         restored = context.step("restore", lambda _: _restore(context, agent, failure))
         if restored["lost"]:
             context.note("state.lost", f"WARNING: {restored['message']}", agent_id=agent)
-        item = start(context, agent, origin)
+        if _may_have_discarded(context):
+            item = keep_stopped(context, agent, "a repair has discarded versions")
+        else:
+            item = start(context, agent, origin)
         context.measure(version=restored["version"], versions_lost=restored["lost"])
         return StrategyResult(
             success=item.ok,
@@ -101,6 +113,12 @@ class StateCorruptionStrategy:
             error=item.error,
             items=(item,),
         )
+
+
+def _may_have_discarded(context: RecoveryContext) -> bool:
+    """Whether a repair has lost versions, or was interrupted before it could tell."""
+    notice = context.journal.step(TO_ACKNOWLEDGE)
+    return notice is not None and notice.detail.get("message") != ""
 
 
 def _save_last_copy(context: RecoveryContext, agent: str) -> None:
@@ -188,15 +206,24 @@ def _repair(context: RecoveryContext, agent: str) -> dict[str, Any]:
     # that looks intact, and so would report no loss.
     context.require_acknowledgement(
         f"a repair of {agent} was interrupted, and may have discarded state; see "
-        f"{suggested('history', agent)} and `headwater dead-letters`"
+        f"{suggested('history', agent)} and `headwater dead-letters`{_how_to_start(context, agent)}"
     )
     repaired = context.client.repair(
         agent, reason=f"failure {context.failure.failure_id}", timeout=_CLAIM_TIMEOUT
     )
     record = _report_repair(context, repaired)
     # Replace the provisional message, or withdraw it if nothing was lost.
-    context.require_acknowledgement(record["message"] if record["lost"] else "")
+    notice = record["message"] + _how_to_start(context, agent)
+    context.require_acknowledgement(notice if record["lost"] else "")
     return record
+
+
+def _how_to_start(context: RecoveryContext, agent: str) -> str:
+    """A further sentence about a loss; empty unless nodes run the agent."""
+    if not kind_of(context, agent):
+        return ""
+    command = suggested("start", agent)
+    return f". It stays stopped: check which calls it would repeat, and then run {command}"
 
 
 def _report_repair(context: RecoveryContext, repaired: Repaired) -> dict[str, Any]:

@@ -139,6 +139,35 @@ def test_an_agent_starts_empty_only_after_every_source_has_answered(config, hw, 
 
 
 @pytest.mark.long
+def test_an_agent_that_has_lost_versions_stays_stopped_until_a_person_starts_it(
+    config, hw, detector
+):
+    """Its payment is among the lost versions, so a run would repeat it."""
+    payments = []
+
+    @headwater.loop
+    def payer(agent):
+        with agent.effect("pay", key="invoice-1") as effect:
+            effect.run(lambda: payments.append(1) or None)
+        return headwater.Wait("receipt")
+
+    with headwater.host(payer, config=config.with_(node_id="paying")):
+        hw.start("payer", kind=payer)
+        eventually(lambda: hw.status("payer") == "waiting", 60, "it has paid")
+    make_unprovable(config, hw, "payer")
+    with healing(config, StateCorruptionStrategy(), patience=QUICK):
+        bad = failure(FailureType.STATE_CORRUPTION, "agent:payer", check="snapshots")
+        detector.report(bad)
+        assert detector.ended(bad, 90).status is RecoveryStatus.SUCCEEDED
+    assert hw.status("payer") == "stopped"
+    assert "`headwater start payer`" in incident_of(config, bad).escalation.message
+    with headwater.host(payer, config=config.with_(node_id="paying")):
+        assert payments == [1]
+        run_command(config, "start", "payer", "--yes")
+        eventually(lambda: payments == [1, 1], 60, "it runs on a person's word")
+
+
+@pytest.mark.long
 def test_a_node_that_may_have_a_replica_must_answer(config, hw, detector):
     make_unprovable(config, hw, "warm")
     with (

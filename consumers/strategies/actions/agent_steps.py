@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Any
 
-from headwater.errors import Unavailable
+from headwater.errors import AgentNotFound, Unavailable
 from headwater.fleet.commands import AgentReplies, epochs_of
 from headwater.fleet.records import AgentReport, CommandKind, RecoveryItem, Route, RouteStatus
 from headwater.fleet.routes.assignment import Assignment
@@ -116,6 +117,17 @@ def start(
         if mover.has_moved(agent):
             break
     return mover.items[0]
+
+
+def keep_stopped(context: RecoveryContext, agent: str, reason: str) -> RecoveryItem:
+    """Instead of :func:`start`, see to it that no node runs the agent until a person starts it."""
+
+    def act(_detail: dict[str, Any]) -> None:
+        with suppress(AgentNotFound):  # it is deleted, or only programs open it
+            context.client.stop(agent, reason=reason)
+
+    context.step("keep-stopped", act)
+    return RecoveryItem(agent_id=agent, ok=True)
 
 
 # Queries.
