@@ -7,8 +7,9 @@ compactor continue.
 The steps are staged calls, so that the expiries of a batch share their requests.
 
 Notes:
-- You can delete an agent whose state is damaged, but the call cannot find its children and attached
-  agents. If the damaged agent is a child, delete it before its parent.
+- If an agent's state is damaged, the call reads all agents to find its children, and must be
+  repeated after an error. It cannot find attached agents, or children that are damaged too, and
+  logs a warning. If the damaged agent is a child, delete it before its parent.
 - Erasing a deleted agent also erases what belonged to it, as long as retention keeps its last
   version. A hosted graph's thread is found even without that version, for example after an expiry.
 - A new agent with a deleted agent's id continues its version numbers, but starts with an empty
@@ -28,6 +29,7 @@ Notes:
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, nullcontext, suppress
@@ -39,7 +41,14 @@ from headwater.concurrency.clock import wall_ms
 from headwater.concurrency.locks import SafeLock
 from headwater.concurrency.staged import CALLS_PER_BATCH, Staged, alone, apart, shared
 from headwater.diagnostics.crash_points import crash_point
-from headwater.errors import AgentNotFound, AgentOwned, Conflict, UndecodableRecord, Unprovable
+from headwater.errors import (
+    AgentNotFound,
+    AgentOwned,
+    Conflict,
+    RetryableError,
+    UndecodableRecord,
+    Unprovable,
+)
 from headwater.fleet.components import agent_component
 from headwater.fleet.failures.audit import audit_record
 from headwater.fleet.records import RouteStatus
@@ -70,8 +79,8 @@ from headwater.producer.sessions.lifetime import own, owning_in_batch, releasing
 from headwater.producer.sessions.restored import Restored
 from headwater.producer.sessions.session import Session
 from headwater.producer.steps.cycle import DeletedBySession
-from headwater.recovery import Recovered
-from headwater.recovery.bulk import read_life
+from headwater.recovery import Recovered, Recovery
+from headwater.recovery.bulk import read_life, recover_many
 from headwater.recovery.history.checkpoints import head_of
 from headwater.recovery.history.time_travel import last_state
 from headwater.state.model import Document, new_document
@@ -87,6 +96,8 @@ from headwater.state.runtime.lifecycle import (
     start_of,
 )
 from headwater.state.runtime.spawns import spawns_of
+
+log = logging.getLogger("headwater.client")
 
 _COMPLETION_TIMEOUT = timedelta(seconds=10)
 
@@ -348,26 +359,37 @@ class _FamilyDeletion(ExitStack):
         except Unprovable:
             if belonging is not None and belonging.relation is not Relation.ATTACHED:
                 raise  # it may be another agent's
-            session = self._own_blindly(agent_id)
-        else:
-            if not found.head.exists:
-                return (yield from self._deleted_before(found, belonging))
-            is_returning = found.head.request_id == WITH_OWNER  # its deletion is being undone
-            _check_owner(
-                self._last_state(found) if is_returning else found.agent.document, belonging
-            )
-            if owner and runtime_of(found.agent.document).get(SPAWNED, 0) > owner.version:
-                self._check(owner)  # this process may have stalled, and found a successor's child
-            if not (yield from self._covers(found)):
-                raise AgentNotFound(f"agent {agent_id!r} was created after its owner had expired")
-            try:
-                stops = self._erase or belonging is not None or self._lives.is_for_nodes(found)
-                session = yield from self._own(found, stops=stops, is_fresh=True)
-            except AgentNotFound:  # another deletion came first, which may not have erased it
-                return (yield from self.stop(agent_id, belonging, owner))
+            return (yield from self._stop_damaged(agent_id, belonging))
+        if not found.head.exists:
+            return (yield from self._deleted_before(found, belonging))
+        is_returning = found.head.request_id == WITH_OWNER  # its deletion is being undone
+        _check_owner(self._last_state(found) if is_returning else found.agent.document, belonging)
+        if owner and runtime_of(found.agent.document).get(SPAWNED, 0) > owner.version:
+            self._check(owner)  # this process may have stalled, and found a successor's child
+        if not (yield from self._covers(found)):
+            raise AgentNotFound(f"agent {agent_id!r} was created after its owner had expired")
+        try:
+            stops = self._erase or belonging is not None or self._lives.is_for_nodes(found)
+            session = yield from self._own(found, stops=stops, is_fresh=True)
+        except AgentNotFound:  # another deletion came first, which may not have erased it
+            return (yield from self.stop(agent_id, belonging, owner))
         stopped = yield from self.owned(session, belonging)
         if belonging is None:
             self.note(session, stopped)
+        return stopped
+
+    def _stop_damaged(self, agent_id: str, belonging: Belonging | None) -> Staged[_Stopped]:
+        """:meth:`stop` without a state. The compactor could not continue from it, so the deletion
+        is not noted.
+        """
+        stopped = yield from self.owned(self._own_blindly(agent_id), belonging)
+        yield from apart()
+        stopped.belongings.extend(_search_children(self._context.recovery, agent_id))
+        log.warning(
+            "agent %r is damaged, so its attached agents and damaged children are not known; "
+            "delete them separately",
+            agent_id,
+        )
         return stopped
 
     def _covers(self, found: Recovered) -> Staged[bool]:
@@ -582,6 +604,16 @@ class _FamilyDeletion(ExitStack):
         if not found.agent.document["session_id"]:
             found = last_state(self._context.recovery, found.agent_id, found.version) or found
         return found.agent.document
+
+
+def _search_children(recovery: Recovery, parent: str) -> Iterator[Belonging]:
+    """The children of an agent whose state cannot name them. Each child names its parent."""
+    for found in recover_many(recovery):
+        if isinstance(found, Recovered):
+            if parent_of(found.agent.document) == parent:
+                yield Belonging(found.agent_id, Relation.CHILD, parent)
+        elif isinstance(found.error, RetryableError):
+            raise found.error
 
 
 def _check_owner(document: Document, belonging: Belonging | None) -> None:
