@@ -23,6 +23,25 @@ UNSET, UNSPLICE, REFILL, REINSERT, UNMEMBERS, UNTEXT = range(6)
 
 MISSING = object()
 """Stands for the value of a key that a map does not have."""
+_MAX_CHEAP_REMOVALS = 32
+"""See `note_removal`."""
+
+
+def note_removal(undo: Undo, order_saved: set[int], target: dict[str, Any], key: str) -> None:
+    """Add the entry for removing a key. Undoing it also restores the order of the keys.
+
+    Saving that order takes time in proportion to the map, so it is done at most once a map.
+    ``order_saved`` has the ids of the maps whose whole order is in ``undo``.
+    """
+    if id(target) in order_saved or key == next(reversed(target)):
+        undo.append((UNSET, target, key, target[key]))
+    elif len(undo) < _MAX_CHEAP_REMOVALS and key == next(iter(target)):
+        # The first key needs no saved order. But undoing each such entry rebuilds the map, so
+        # their number is limited.
+        undo.append((REINSERT, target, key, target[key], (key,)))
+    else:
+        undo.append((REINSERT, target, key, target[key], list(target)))
+        order_saved.add(id(target))
 
 
 def roll_back(undo: Undo) -> None:

@@ -1,9 +1,10 @@
 """Drafts: an agent changes its state through views, and every change is recorded as it is made.
 
-A draft neither copies nor compares the state, so the cost of a change depends only on its own size.
-Only an assigned value is compared with the one that it replaces, and a value that the program can
-edit without a view with its stored copy; see `headwater.state.drafts.loans`. The document is
-changed in place, and `Recorder.rollback` undoes the whole change.
+A draft never copies or compares the whole state, so the cost of a change depends only on the values
+that it touches. It compares an assigned value with the one that it replaces. It also compares each
+value that the program can edit without a view with its stored copy; see
+`headwater.state.drafts.loans`. The document is changed in place, and `Recorder.rollback` undoes the
+whole change.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ from headwater.state.patch import (
 from headwater.state.runtime import belongings, lifecycle
 from headwater.state.runtime.entries import RUNTIME, is_reserved, is_runtime_entry
 from headwater.state.runtime.inbox import Inbox, MessageSource
-from headwater.state.undo import MISSING, REINSERT, UNMEMBERS, UNSET, Undo, roll_back
+from headwater.state.undo import MISSING, UNMEMBERS, UNSET, Undo, note_removal, roll_back
 from headwater.state.values.codec import SCALARS, pack
 from headwater.state.values.conversion import MOST_BYTES, NO_TYPES, Proxy, Types, shown_path
 from headwater.state.values.members import can_be_named
@@ -62,8 +63,6 @@ _UNMEASURED_BYTES = 1 << 18
 """Once the entries of one update exceed this size, they are also measured as a whole."""
 _MAX_STORED_BYTES = MOST_BYTES
 """More than any patch may have. A draft stops here, before its values fill the memory."""
-_MAX_CHEAP_REMOVALS = 32
-"""See `Recorder.note_removal`."""
 
 T = TypeVar("T")
 _encode = msgspec.msgpack.Encoder().encode
@@ -232,12 +231,12 @@ class Recorder:
         loans = self._loans
         if loans is None:
             return
-        # Views that were stored outside of this draft stay readable after it. Their content is
-        # taken while the loans exist, so that it includes the edits of lent values.
-        exported = [(view, loans.current(view._target)) for view in list(loans.exported.values())]
         lent = list(loans)
         for loan in lent:
             self._write_back(loan)
+        # Exported views stay readable after the draft. Their content is taken while the loans
+        # exist, so that it includes the edits of lent values that have left the document.
+        exported = [(view, loans.current(view._target)) for view in list(loans.exported.values())]
         if self.has_gaps:
             # An operation on a container that has left the document becomes a gap.
             self.ops[:] = [op if op and op[1][0] is not REMOVED else None for op in self.ops]
@@ -288,8 +287,8 @@ class Recorder:
         """Stop sharing values with the program, and pass them to the watch, which refuses later
         edits. The loans are cleared last, so after an exception the next call repeats the work.
 
-        ``exported`` has the views that were stored outside of this draft, each with the content
-        that it shows from now on.
+        ``exported`` has the views of `Loans.exported`, each with the content that it shows from now
+        on.
         """
         for view, stored in exported:  # another draft may read it until its own end
             view._detach(stored)
@@ -432,9 +431,9 @@ class Recorder:
         return Recorder(self.document, ENDED, types=self.types)
 
     def note_export(self, view: View) -> None:
-        """Note that a view's content is being stored, if that happens outside of this draft.
+        """Note that a view's content is being stored, unless this draft is inserting it.
 
-        Another draft may hold the view as a lent value, so `_end_loans` keeps it readable.
+        A lent value of any draft may hold the view, so `_end_loans` keeps it readable.
         """
         if self.refusal is None and not self.loans.is_storing:
             self.loans.exported[id(view)] = view
@@ -455,20 +454,9 @@ class Recorder:
         return self.types.load(self.current(stored))
 
     def note_removal(self, target: dict[str, Any], key: str) -> None:
-        """Add the undo entry for removing a key. Undoing also restores the order of the keys.
-
-        Saving that order takes time in proportion to the map, so it is done at most once a map.
-        """
-        order_saved = self._order_saved = self._order_saved or set()
-        if id(target) in order_saved or key == next(reversed(target)):
-            self.undo.append((UNSET, target, key, target[key]))
-        elif len(self.undo) < _MAX_CHEAP_REMOVALS and key == next(iter(target)):
-            # The first key needs no saved order. But undoing each such entry rebuilds the map, so
-            # their number is limited.
-            self.undo.append((REINSERT, target, key, target[key], (key,)))
-        else:
-            self.undo.append((REINSERT, target, key, target[key], list(target)))
-            order_saved.add(id(target))
+        """Add the undo entry for removing a key."""
+        self._order_saved = self._order_saved or set()
+        note_removal(self.undo, self._order_saved, target, key)
 
     def store(self, value: Any, place: Place) -> tuple[Any, bytes]:
         """The stored form of a value and its bytes. Raises `UnsupportedValue` and `TooLarge`."""

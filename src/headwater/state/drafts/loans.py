@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 from headwater.errors import PathItem, UnsupportedValue, format_path
 from headwater.state.values.codec import pack
-from headwater.state.values.conversion import Types, shown_path
+from headwater.state.values.conversion import Proxy, Types, shown_path
 from headwater.state.values.revision import is_edit, revised
 from headwater.state.values.unknown_fields import Origins
 
@@ -82,9 +82,10 @@ class Loans:
         self._being_stored: set[int] = set()
         """The ids of the loans that are being converted, to detect a value that contains itself."""
         self.exported: dict[int, Any] = {}
-        """The draft's views that were stored elsewhere, as in another agent's draft."""
+        """The draft's views that outlive it: they were stored elsewhere, as in another agent's
+        draft, or a lent value holds them, as in the field of a model."""
         self.is_storing = False
-        """Whether the draft itself is storing a value, so that its views are not exported."""
+        """Whether the draft itself is inserting a value, so that its views are not exported."""
 
     def __iter__(self) -> Iterator[Loan]:
         return iter(list(self._by_stored.values()))
@@ -199,7 +200,7 @@ class Loans:
                 where,
             )
         self._being_stored.add(id(loan))
-        was_storing, self.is_storing = self.is_storing, True
+        was_storing, self.is_storing = self.is_storing, isinstance(loan.value, Proxy)
         try:
             return convert(loan.value, loan.place, self._origins)
         finally:

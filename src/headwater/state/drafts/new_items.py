@@ -58,8 +58,8 @@ class NewItems:
 def _reused(view: View, old: list[Any], items: list[Any]) -> list[Any]:
     """For each item, the one of ``old`` that it stands for, or `MISSING`."""
     unused = {id(item): item for item in old}
-    loans = view._recorder.loans
-    lent = {id(loan.value): id(loan.stored) for loan in loans if id(loan.stored) in unused}
+    loans = filter(None, map(view._recorder.loans.of, old))
+    lent = {id(loan.value): id(loan.stored) for loan in loans}
     reused = []
     for item in items:
         key = lent.get(id(item)) or id(item._read() if isinstance(item, View) else item)

@@ -243,7 +243,13 @@ class SetView(View):
     passed to `_watch_copy`, and the session refuses such an edit.
     """
 
-    __slots__ = ()
+    __slots__ = ("_pop_count", "_to_pop")
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._pop_count = 0
+        self._to_pop: list[Any] = []
+        """The members that `pop` has found in advance. Other edits may have removed some."""
 
     def __iter__(self) -> Iterator[Any]:
         elements = self._value()
@@ -302,9 +308,22 @@ class SetView(View):
         target = self._target
         if not target:
             raise KeyError("pop from an empty set")
-        member = next(iter(target))
+        member = self._next_to_pop()
         self._recorder.change_members(path, target, {member}, set())
         return self._recorder.load(member)
+
+    def _next_to_pop(self) -> Any:
+        """Any member of the set, which must not be empty.
+
+        A search from the start passes the slots of all removed members. So each search finds as
+        many members as were popped before it.
+        """
+        self._pop_count += 1
+        while True:
+            if not self._to_pop:
+                self._to_pop = list(islice(self._target, self._pop_count))
+            if (candidate := self._to_pop.pop()) in self._target:
+                return member_of(self._target, candidate)
 
     def clear(self) -> None:
         """As `set.clear`."""

@@ -15,6 +15,7 @@ exception interrupts the edit.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import (
     Callable,
     ItemsView,
@@ -27,7 +28,7 @@ from copy import deepcopy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import cache, partial
 from typing import Any, NoReturn, Protocol, TypeVar
 from uuid import UUID
 
@@ -292,6 +293,20 @@ class View(Proxy):
     def __reduce__(self) -> tuple[Any, ...]:
         copied = self._plain_copy()
         return type(copied), (copied,)
+
+    @property
+    def __pydantic_serializer__(self) -> Any:
+        """Pydantic uses this for a value of a type that it does not know, in a model's field."""
+        if "pydantic_core" not in sys.modules:  # it is optional
+            raise AttributeError("__pydantic_serializer__")
+        return _serializer_of_views()
+
+
+@cache
+def _serializer_of_views() -> Any:
+    core = sys.modules["pydantic_core"]
+    as_plain = core.core_schema.plain_serializer_function_ser_schema(lambda view: view._value())
+    return core.SchemaSerializer(core.core_schema.any_schema(serialization=as_plain))
 
 
 class MapView(View):
