@@ -9,9 +9,10 @@ from typing import Any, Literal, NamedTuple
 
 from headwater.errors import PathItem, format_path
 from headwater.state.change_summary import Changes, describe
-from headwater.state.diff import diff, diff_values
+from headwater.state.diff import changed_members, diff, diff_values
 from headwater.state.model import FIELDS, Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
+from headwater.state.runtime.entries import is_reserved
 from headwater.state.values import tags
 from headwater.state.values.conversion import NO_TYPES, Types, shown_path
 
@@ -22,7 +23,8 @@ Kind = Literal["added", "removed", "changed"]
 class Place:
     """One difference. ``old`` is None for an addition, ``new`` for a removal.
 
-    If text was appended, ``grown`` is the appended part.
+    If text was appended, ``grown`` is the appended part. If a set has changed, ``removed_members``
+    and ``added_members`` are the members that differ.
     """
 
     path: tuple[PathItem, ...]
@@ -30,6 +32,8 @@ class Place:
     old: Any = None
     new: Any = None
     grown: str | None = None
+    removed_members: frozenset[Any] = frozenset()
+    added_members: frozenset[Any] = frozenset()
 
     @property
     def name(self) -> str:
@@ -78,6 +82,15 @@ def compare(
     return Difference(before=before, after=after, places=tuple(places), changes=changes)
 
 
+def without_records(document: Document) -> Document:
+    """A state without Headwater's own records in ``tool_contexts``, such as those of effects. It
+    shares its values with ``document``.
+    """
+    contexts = document["tool_contexts"]
+    kept = {key: item for key, item in contexts.items() if not is_reserved(("tool_contexts", key))}
+    return {**document, "tool_contexts": kept}
+
+
 def _with_messages_in_order(ops: Sequence[Op]) -> list[Op]:
     """The operations, of which those on the list of messages swap places to follow that list."""
     in_order = iter(sorted(filter(_is_on_messages, ops), key=_position))
@@ -103,6 +116,9 @@ class _Shift(NamedTuple):
 
 def _loaded(place: Place, types: Types) -> Place:
     """The place with the application's keys and values instead of their stored forms."""
+    if type(place.old) is type(place.new) and type(place.old) in (set, frozenset):
+        removed, added = map(types.load, map(frozenset, changed_members(place.old, place.new)))
+        place = replace(place, removed_members=removed, added_members=added)
     old, new = types.load(place.old), types.load(place.new)
     return replace(place, path=shown_path(place.path), old=old, new=new)
 
@@ -143,10 +159,10 @@ def _opened(old: Any, new: Any) -> tuple[Any, Any] | None:
 
 def _is_object(value: Any) -> bool:
     """Whether a stored value is a well-formed object; see :mod:`headwater.state.values.tags`."""
-    match value:
-        case tuple((tags.OBJECT, str(), tuple(flat), _, _)):
-            return len(flat) % 2 == 0 and all(type(name) is str for name in flat[::2])
-    return False
+    if not tags.is_object(value):
+        return False
+    _, class_name, flat, _, _ = value
+    return all(type(name) is str for name in (class_name, *flat[::2]))
 
 
 def _is_container(value: Any) -> bool:

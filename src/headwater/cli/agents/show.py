@@ -509,11 +509,12 @@ def diff(
 
     Compares the states at A and B: each a version (42), a time (2026-03-01T09:00, or "10m ago"), or
     the id of a checkpoint or snapshot. --step and --label can replace one or both; the older state
-    then comes first. Exits with 0 if the states are the same, with 1 if they differ.
+    then comes first. Headwater's own records, such as those of effects, are left out. Exits with 0
+    if the states are the same, with 1 if they differ.
     """
     from headwater.log.records import check_agent_id
     from headwater.recovery.history.time_travel import select
-    from headwater.state.compare import compare
+    from headwater.state.compare import compare, without_records
 
     given: dict[str, tuple[Any, ...]] = {"moment": moments, "step": step, "label": label}
     choices = [{name: value} for name, values in given.items() for value in values]
@@ -525,7 +526,7 @@ def diff(
     if step or label:  # the order among options and arguments is not known
         states.sort(key=lambda state: state.version)
     before, after = states
-    documents = before.agent.document, after.agent.document
+    documents = (without_records(each.agent.document) for each in states)
     found = compare(*documents, before=before.version, after=after.version)
     for warning in dict.fromkeys(before.warnings + after.warnings):
         say(warning)
@@ -554,6 +555,10 @@ def _values(place: Place, width: int | None) -> str:
         return _short(place.old, width)
     if place.grown is not None:
         return f"... + {_short(place.grown, width)}"
+    if place.removed_members or place.added_members:
+        signed = ("-", place.removed_members), ("+", place.added_members)
+        parts = [f"{sign} {_short(set(members), width)}" for sign, members in signed if members]
+        return " ".join(["...", *parts])
     if place.kind == "added":
         return _short(place.new, width)
     return f"{_short(place.old, width)} -> {_short(place.new, width)}"

@@ -14,7 +14,7 @@ Meanwhile other callers read a copy of the document to which the undo log is app
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -571,6 +571,12 @@ class WorkingCopy:
         if fits:
             self._size_bytes += size_bytes
         return fits
+
+    def _name_types(self, named: Iterable[Any]) -> None:
+        """Before any change or effect: also store and read the objects of these classes."""
+        self._types = self._types.naming(named)
+        self.recovered = replace(self.recovered, types=self._types)
+        self._install(self._document, self._size_bytes)
 
     def _use_code_version(self, version: int) -> None:
         """Before any change: use this version of the code's states, not the connection's."""

@@ -153,12 +153,23 @@ class Types:
 
     def _including(self, annotation: Any, subclasses: bool) -> Types:
         _check_annotation(annotation)
-        types = copy(self)
+        types = self._extensible_copy()
         types._accepts_subclasses = subclasses
-        types._classes = dict(self._classes)
-        types.members = dict(self.members)
         for cls in classes_in(annotation):
             types._add(cls)
+        return types
+
+    def naming(self, named: Iterable[Any]) -> Types:
+        """A copy that also names these items, which are as for the constructor."""
+        types = self._extensible_copy()
+        for item in named:
+            types._add_named(item)
+        return types
+
+    def _extensible_copy(self) -> Types:
+        types = copy(self)
+        types._classes = dict(self._classes)
+        types.members = dict(self.members)
         return types
 
     def _add_named(self, item: Any) -> None:

@@ -72,3 +72,10 @@ def has_tags(stored: Any) -> bool:
     if ATOMS.issuperset(map(type, stored)):  # saves a call for each item
         return False
     return any(map(has_tags, stored))
+
+
+def is_object(form: Any) -> bool:
+    """Whether a stored value has the shape of an object. Its names are not checked."""
+    if type(form) is not tuple or len(form) != 5 or form[0] != OBJECT:
+        return False
+    return type(form[2]) is tuple and len(form[2]) % 2 == 0
