@@ -329,7 +329,7 @@ class UpdateWatch(Watch[Update]):
                     return None
             if admission is not Admission.ADMITTED:
                 continue
-            update = self._update(before, agent, change)
+            update = self._update(before, agent, change, is_basic=_is_basic(change))
             if update is not None and update.version > self._after:
                 missed.append(update)
                 size_bytes += len(change.patch)
@@ -339,10 +339,10 @@ class UpdateWatch(Watch[Update]):
         return missed if agent.head.hash == found.head.hash else None
 
     def _fold(self, found: Recovered, change: StateChange, offset: int) -> None:
-        is_basic = patch_format(change.patch) == BASIC_FORMAT
+        is_basic = _is_basic(change)
         before = replace(found.agent) if is_basic else found.agent.share()
         fold(found.agent, change)
-        if (update := self._update(before, found.agent, change)) is not None:
+        if (update := self._update(before, found.agent, change, is_basic=is_basic)) is not None:
             self._seen(found.partition, offset + 1)
             self._ready.append(update)
 
@@ -353,10 +353,10 @@ class UpdateWatch(Watch[Update]):
         return Update(agent_id=self._agent_id, version=self.head.version, patch=[])
 
     def _update(
-        self, before: FoldedAgent, agent: FoldedAgent, change: StateChange
+        self, before: FoldedAgent, agent: FoldedAgent, change: StateChange, *, is_basic: bool
     ) -> Update | None:
         """The update for a record that was just folded. ``before`` needs a document of its own
-        only if the patch has operations of format 5.
+        unless the change ``is_basic``.
         """
         # Only a claim makes a hash other than its digest.
         self._claimed |= before.head.hash != before.head.record
@@ -370,7 +370,7 @@ class UpdateWatch(Watch[Update]):
             return self._whole(agent)
         if not change.patch or agent.inapplicable != before.inapplicable:
             ops = []
-        elif patch_format(change.patch) == BASIC_FORMAT:
+        elif is_basic:
             ops = decode_patch(change.patch)
         else:  # JSON Patch lacks its operations
             ops = diff(before.document, agent.document, data_format=BASIC_FORMAT)
@@ -379,3 +379,8 @@ class UpdateWatch(Watch[Update]):
     def _whole(self, agent: FoldedAgent) -> Update:
         head, patch = agent.head, replacing(self._select(agent.document))
         return Update(agent_id=head.agent_id, version=head.version, patch=patch, reset=True)
+
+
+def _is_basic(change: StateChange) -> bool:
+    """Whether JSON Patch has all operations of a change."""
+    return patch_format(change.patch) == BASIC_FORMAT

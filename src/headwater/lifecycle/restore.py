@@ -78,7 +78,7 @@ from headwater.recovery.history.checkpoints import RESTORES
 from headwater.recovery.history.time_travel import PastState, at, last_state
 from headwater.state.diff import diff, is_unchanged
 from headwater.state.model import Document, new_document
-from headwater.state.patch import REMOVE, SET, Op, encode_patch
+from headwater.state.patch import BASIC_FORMAT, REMOVE, SET, Op, encode_patch
 from headwater.state.runtime.belongings import (
     belongings_of,
     keep_belongings,
@@ -107,7 +107,6 @@ from headwater.state.runtime.lifecycle import (
 )
 from headwater.state.runtime.spawns import OUTBOX, VERSIONS, report_key, spawns_of
 from headwater.state.values.codec import copy_stored, copy_value
-from headwater.wire import PREVIOUS_FORMAT
 
 _RUNTIME_PATH = ("tool_contexts", RUNTIME)
 
@@ -163,7 +162,7 @@ def _difference(session: Session, document: Document) -> bytes | None:
     It sets the runtime entries as a whole, because the life entry is derived from the patch alone.
     """
     number = data_format(session._context.config)
-    if number <= PREVIOUS_FORMAT:
+    if number <= BASIC_FORMAT:
         return None
     ops = diff(session._document, document, data_format=number)
     if RUNTIME in document["tool_contexts"]:

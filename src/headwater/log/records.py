@@ -15,9 +15,9 @@ from headwater.state.ids import MAX_AGENT_ID_BYTES as MAX_AGENT_ID_BYTES
 from headwater.state.ids import IdLike as IdLike
 from headwater.state.ids import as_id as as_id
 from headwater.state.ids import check_agent_id as check_agent_id
-from headwater.state.patch import patch_format
+from headwater.state.patch import BASIC_FORMAT, patch_format
 from headwater.state.values.codec import shallow
-from headwater.wire import PREVIOUS_FORMAT, codec
+from headwater.wire import codec
 
 FOLD_VERSION = 3
 """Version of the rules by which records become state. Every record names the oldest that suffices.
@@ -115,7 +115,7 @@ def fold_for(patch: bytes) -> int:
         with suppress(msgspec.DecodeError):  # an invalid reference changes no state
             return msgspec.msgpack.decode(shallow(patch), type=_Reference).fold
         return FOLD_VERSION
-    return NEWEST_FOLD if patch_format(patch) > PREVIOUS_FORMAT else FOLD_VERSION
+    return NEWEST_FOLD if patch_format(patch) > BASIC_FORMAT else FOLD_VERSION
 
 
 def _skipped(key: bytes, value: bytes) -> StateChange:

@@ -23,9 +23,9 @@ from headwater.log.chain import HASH_BYTES
 from headwater.log.fold import Head
 from headwater.log.records import FOLD_VERSIONS, NEWEST_FOLD, unknown_fold
 from headwater.log.records import encode_long as _long
-from headwater.state.patch import EDIT, patch_format
+from headwater.state.patch import BASIC_FORMAT, EDIT, patch_format
 from headwater.state.values.codec import split_array
-from headwater.wire import HEADER_BYTES, PREVIOUS_FORMAT, RecordCodec, codec
+from headwater.wire import HEADER_BYTES, RecordCodec, codec
 
 _FOLD_4 = "Snapshot.fold4"
 _ENCODED_FOLD = _long(NEWEST_FOLD)
@@ -257,7 +257,7 @@ def _has_new_operations(payload: bytes) -> bool:
         _decode_basic_patches(payload)  # several times as fast as one patch after the other
         return False
     with suppress(msgspec.DecodeError):  # no reader applies such a payload
-        return any(patch_format(patch) > PREVIOUS_FORMAT for patch in split_array(payload))
+        return any(patch_format(patch) > BASIC_FORMAT for patch in split_array(payload))
     return False
 
 

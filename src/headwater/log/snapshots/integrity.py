@@ -85,7 +85,7 @@ def extend_agent(agent: FoldedAgent, snapshot: Snapshot) -> None:
 
 def _extend(agent: FoldedAgent, snapshot: Snapshot, version: int, chain_hash: bytes) -> None:
     """Apply an increment that must start at this version and hash. The head is left unchanged."""
-    _check_start(snapshot, version, chain_hash)
+    check_start(snapshot, version, chain_hash)
     _apply_payload(agent, snapshot.payload)
 
 
@@ -109,7 +109,7 @@ def extend_partly(agent: FoldedAgent, snapshot: Snapshot, version: int) -> None:
     at the increment's start. Raises :class:`InvalidState` if the increment does not have one patch
     for each version.
     """
-    _check_start(snapshot, agent.head.version, agent.head.hash)
+    check_start(snapshot, agent.head.version, agent.head.hash)
     if snapshot.change_count != snapshot.to_version - snapshot.from_version:
         raise InvalidState(
             f"snapshot {snapshot.snapshot_id!r} does not have one patch for each version",
@@ -130,7 +130,7 @@ def each_version(agent: FoldedAgent, snapshot: Snapshot) -> Iterator[FoldedAgent
         extend_agent(agent, snapshot)
         yield agent
         return
-    _check_start(snapshot, agent.head.version, agent.head.hash)
+    check_start(snapshot, agent.head.version, agent.head.hash)
     for version, patch in enumerate(split_patches(snapshot.payload), snapshot.from_version + 1):
         apply_stored(agent, patch)
         agent.head = msgspec.structs.replace(agent.head, version=version)
@@ -138,7 +138,7 @@ def each_version(agent: FoldedAgent, snapshot: Snapshot) -> Iterator[FoldedAgent
     agent.head = _head_at(snapshot)
 
 
-def _check_start(snapshot: Snapshot, version: int, chain_hash: bytes) -> None:
+def check_start(snapshot: Snapshot, version: int, chain_hash: bytes) -> None:
     """Raise :class:`InvalidState` unless an increment is intact and starts at this position."""
     check_payload(snapshot)
     if snapshot.from_hash != chain_hash or snapshot.from_version != version:

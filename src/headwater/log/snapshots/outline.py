@@ -15,12 +15,12 @@ from typing import Any
 import msgspec
 from msgspec import Raw
 
-from headwater.errors import ChangeRejected, InvalidState, UndecodableRecord
+from headwater.errors import ChangeRejected, UndecodableRecord
 from headwater.log.snapshots.encoding import Snapshot
-from headwater.log.snapshots.integrity import check_payload
+from headwater.log.snapshots.integrity import check_payload, check_start, split_patches
 from headwater.state.change_summary import Changes, describe
 from headwater.state.patch import SPLICE, Op, apply_patch
-from headwater.state.values.codec import decode, split_array
+from headwater.state.values.codec import decode
 from headwater.state.values.conversion import NO_TYPES, Proxy
 
 _SHOWN_PATHS = (["status"], ["step"])
@@ -80,17 +80,13 @@ def outline_of(snapshot: Snapshot, base: Outline | None) -> Outline:
     """The outline of a full snapshot, or of an increment that follows ``base``. Raises one of
     ``VERIFICATION_ERRORS``.
     """
-    check_payload(snapshot)
     if base is None:
+        check_payload(snapshot)
         fields, changes = _fields_of_full(snapshot), None
-    elif (snapshot.from_version, snapshot.from_hash) == (base.version, base.chain_hash):
+    else:
+        check_start(snapshot, base.version, base.chain_hash)
         fields = {"status": base.status, "step": base.step}
         changes = _apply_increment(fields, snapshot)
-    else:
-        raise InvalidState(
-            f"snapshot {snapshot.snapshot_id!r} does not start where the one before it ends",
-            "chain",
-        )
     return Outline(
         version=snapshot.to_version, chain_hash=snapshot.to_hash, changes=changes, **fields
     )
@@ -122,12 +118,9 @@ def _apply_increment(fields: dict[str, Any], increment: Snapshot) -> Changes:
 
 
 def _patches(payload: bytes) -> Sequence[Raw | bytes]:
-    try:
-        with suppress(RecursionError):
-            return _split_list(payload)  # without a copy
-        return split_array(payload)
-    except msgspec.DecodeError as error:
-        raise UndecodableRecord(f"corrupt payload of an increment: {error}") from error
+    with suppress(RecursionError, msgspec.DecodeError):
+        return _split_list(payload)  # without a copy
+    return split_patches(payload)
 
 
 def _outlined(packed_code: Raw, packed_path: Raw, *operands: Raw) -> Op:

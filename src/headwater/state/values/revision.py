@@ -207,9 +207,7 @@ def _immutable_parts(container: Any) -> tuple[int, ...]:
 
 def _is_object(form: Any) -> bool:
     """Whether it is the form of an object that has no field as JSON."""
-    if type(form) is not tuple or len(form) != 5 or form[0] != tags.OBJECT:
-        return False
-    return type(form[2]) is tuple and len(form[2]) % 2 == 0 and form[4] == ()
+    return tags.is_object(form) and form[4] == ()
 
 
 def _are_same(one: Sequence[Any], other: Sequence[Any]) -> bool:
