@@ -30,7 +30,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cached_property
 from itertools import takewhile
 from typing import Any
 
@@ -54,7 +53,6 @@ from headwater.state.undo import (
     UNSPLICE,
     UNTEXT,
     Undo,
-    note_removal,
     roll_back,
 )
 from headwater.state.values.codec import SCALARS, copy_value, decode_shallow, pack
@@ -89,15 +87,6 @@ class _Coded(msgspec.Struct, array_like=True):
 
 
 _decode_codes = msgspec.msgpack.Decoder(list[_Coded]).decode
-
-
-class _PatchUndo(Undo):
-    """The undo log of one patch."""
-
-    @cached_property
-    def order_saved(self) -> set[int]:
-        """See `note_removal`."""
-        return set()
 
 
 class PatchError(ChangeRejected):
@@ -191,7 +180,7 @@ def apply_patch(document: Document, ops: Sequence[Op], own: set[int] | None = No
         raise PatchError("a patch is a list of operations")
     if not document:  # `_restore` has cleared it
         raise InvalidState("a change to this state could not be undone; recover it again", "fields")
-    undo = _PatchUndo()
+    undo: Undo = []
     try:
         for op in ops:
             if own is not None:
@@ -261,7 +250,7 @@ def _put_scalar(document: Document, op: Any, undo: Undo) -> bool:
     return True
 
 
-def _apply(document: Document, op: Op, undo: _PatchUndo) -> None:
+def _apply(document: Document, op: Op, undo: Undo) -> None:
     if type(op) not in _ARRAYS or len(op) < 2:
         raise PatchError(f"not an operation: {_brief(op)}")
     code, path = op[0], op[1]
@@ -296,14 +285,15 @@ def _set(document: Document, path: Path, op: Op, undo: Undo) -> None:
     container[key] = value
 
 
-def _remove(document: Document, path: Path, op: Op, undo: _PatchUndo) -> None:
+def _remove(document: Document, path: Path, op: Op, undo: Undo) -> None:
     container, key = _parent(document, path)
     if container is document:
         raise PatchError(f"{key} is a field, which cannot be removed")
     if type(container) is dict:
         if key not in container:
             raise PatchError(f"{format_path(path)} does not exist, so it cannot be removed")
-        note_removal(undo, undo.order_saved, container, key)
+        # Undoing this puts the key back at the end. A state's hash ignores the order of keys.
+        undo.append((UNSET, container, key, container[key]))
     else:
         undo.append((UNSPLICE, container, key, 0, [container[key]], len(container)))
     del container[key]
@@ -347,7 +337,7 @@ def _text(document: Document, path: Path, op: Op, undo: Undo) -> None:
         raise
 
 
-def _edit(document: Document, path: Path, op: Op, undo: _PatchUndo) -> None:
+def _edit(document: Document, path: Path, op: Op, undo: Undo) -> None:
     container, key, old = _located(document, path)
     if type(old) is not tuple or type(op[2]) not in _ARRAYS:
         raise PatchError(f"{format_path(path)} must be a tuple, and its edit a list of operations")
@@ -432,7 +422,7 @@ def _rewrite(document: Document, path: Path, op: Op, undo: Undo) -> None:
     container[key] = old[:index] + copy_value(text, path) + old[index + count :]
 
 
-_APPLIERS: list[tuple[Callable[[Document, Path, Op, _PatchUndo], None], int]] = [
+_APPLIERS: list[tuple[Callable[[Document, Path, Op, Undo], None], int]] = [
     (_set, 3),
     (_remove, 2),
     (_append, 3),

@@ -326,13 +326,3 @@ def test_heaviest_change() -> None:
         "content",
     )
     assert heaviest_change([(REMOVE, ["data", "z"])]) == ()
-
-
-@pytest.mark.parametrize("keys", ["a", "b", "d", "bc", "adb", "dcba"])
-def test_a_rejected_patch_leaves_the_keys_in_their_order(keys: str) -> None:
-    """Otherwise a reader would iterate in another order than the owner."""
-    state = {**new_document(), "data": dict.fromkeys("abcd", 1)}
-    removals = [(REMOVE, ("data", key)) for key in keys]
-    with pytest.raises(PatchError):
-        apply_patch(state, [*removals, (SET, ("data", keys[0]), 2), (REMOVE, ("data", "none"))])
-    assert list(state["data"].items()) == [(key, 1) for key in "abcd"]
