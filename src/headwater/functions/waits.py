@@ -12,30 +12,41 @@ from typing import Any
 
 from headwater.concurrency.threads import current_caller
 from headwater.diagnostics.text import Content
-from headwater.errors import ConfigError, TooLarge, UnsupportedValue
+from headwater.errors import ConfigError, HeadwaterError, TooLarge, UnsupportedValue
 from headwater.functions.call_sites import CallSite
 from headwater.functions.calls.actions import Mode
 from headwater.functions.chat.turn_stop import TurnStop
 from headwater.functions.inputs import from_json, is_json
 from headwater.functions.replay import Cancelled, Replay, Suspension
 from headwater.log.lifecycle.waits import INTERRUPT, QUESTION, is_input
-from headwater.log.messages.answers import NOT_ASKED, SCHEMA, SENT_EARLY
+from headwater.log.messages.answers import DEFAULT_TEXT, NOT_ASKED, SCHEMA, SENT_EARLY, TYPE_NAME
 from headwater.producer.steps.cycle import Wait
 from headwater.state.answer_schemas import schema_of_type
 from headwater.state.drafts.draft import StateView
 from headwater.state.runtime.asked_questions import NEEDS_ID, AskedNames
 from headwater.state.runtime.entries import runtime_of
 from headwater.state.runtime.inbox import InboxCursor, Message, StoredMessage
-from headwater.state.runtime.journal import CLEAN_UP_WAIT, CLOSED, OPENING, RECORDS, STOPPED
+from headwater.state.runtime.journal import (
+    CLEAN_UP_WAIT,
+    CLOSED,
+    OPENING,
+    RECORDS,
+    STOPPED,
+    UNUSED_ANSWERS,
+    UnusedAnswer,
+)
 from headwater.state.runtime.lifecycle import Failed
 from headwater.state.runtime.replies import CALLER, SHIFT
 from headwater.state.runtime.turn_stop import STOPPED_REPLY, topics_of
 from headwater.state.values.codec import unpack
 from headwater.state.values.conversion import Stored, Types
+from headwater.state.values.previews import clipped, preview
 
 log = logging.getLogger("headwater.node")
 
 _MOST_CLOSED = 3
+_MOST_UNUSED = 3
+_SHOWN = 300
 NO_REPLY = Failed("the turn ended without ctx.reply()")
 
 
@@ -77,6 +88,7 @@ class TurnWaits:
         self._answers: list[int] = []
         """The calls that have answered a question."""
         self.closed: list[str] = list(self._journal.stored.get(CLOSED, ()))
+        self._unused = list(map(list, self._journal.stored.get(UNUSED_ANSWERS, ())))
 
     async def open(self, name: str, site: CallSite, timeout: Any) -> dict[str, Any]:
         """The record of a wait. After a cancellation, only its handlers can wait."""
@@ -165,13 +177,21 @@ class TurnWaits:
         return message
 
     async def ask(
-        self, site: CallSite, name: str, topic: str, value: Any, timeout: Any, expected: Any
+        self,
+        site: CallSite,
+        name: str,
+        topic: str,
+        value: Any,
+        *,
+        timeout: Any,
+        expected: Any,
+        default: Any,
     ) -> Message | None:
         """See ``ctx.ask``."""
         self._types = self._types.including(GenericAlias(tuple, expected))
 
         if "over" not in (record := await self.open(name, site, timeout)):
-            record = await self._open_question(name, record, topic, expected)
+            record = await self._open_question(name, record, topic, expected, default)
             shown = {"id": record["id"], "topic": topic, "value": Types.any().store(value)[0]}
             wait = Suspension(site.where, (topic, record["id"]), record["until"], shown)
             accept = partial(self._as_answer, expected, record["id"])
@@ -187,7 +207,7 @@ class TurnWaits:
         return AskedNames(self._control.document)
 
     async def _open_question(
-        self, name: str, record: dict[str, Any], topic: str, expected: Any
+        self, name: str, record: dict[str, Any], topic: str, expected: Any, default: Any
     ) -> dict[str, Any]:
         """Its record, with an id and a schema. A deploy may have changed the schema."""
         id_ = record.get("id") or QUESTION + secrets.token_hex(8)
@@ -200,6 +220,10 @@ class TurnWaits:
         record = {"until": record["until"], "id": id_}
         if schema := schema_of_type(expected):
             record[SCHEMA] = schema
+        if expected is not object:
+            record[TYPE_NAME] = expected.__name__ if isinstance(expected, type) else str(expected)
+        if record["until"] is not None:
+            record[DEFAULT_TEXT] = _text_of(default)
         self._put(name, record)
         return record
 
@@ -270,8 +294,14 @@ class TurnWaits:
                 text, self._replay.session.agent_id, Content(repr(each.topic)), Content(reason)
             )
             self._journal.take(each)
+            self._note_unused(each, reason)
             if each.sender == CALLER:
                 self._send([self._shown_id(each)], Failed(f"the answer was not used: {reason}"))
+
+    def _note_unused(self, answer: StoredMessage, reason: str) -> None:
+        note = UnusedAnswer(answer.id, answer.sent_at, self._journal.turn, clipped(reason, _SHOWN))
+        self._unused = [*self._unused, list(note)][-_MOST_UNUSED:]
+        self._journal.set_entry(UNUSED_ANSWERS, self._unused)
 
     def reply(self, message: Message, value: Any) -> None:
         """See ``ctx.reply``."""
@@ -316,6 +346,14 @@ class TurnWaits:
         if self.closed:
             answers = (m for m in self._journal.unread(()) if m.topic.startswith(QUESTION))
             self._refuse((each for each in answers if each.topic not in wanted), NOT_ASKED)
+
+
+def _text_of(default: Any) -> str:
+    """A default is never stored, so it may be of any class."""
+    try:
+        return preview(Types.any().store(default)[0], _SHOWN, None)
+    except HeadwaterError:
+        return f"a {type(default).__name__}"
 
 
 def _if_for_function(message: StoredMessage) -> StoredMessage | None:

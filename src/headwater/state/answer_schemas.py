@@ -272,15 +272,19 @@ def misfit(schema: Schema, stored: Any) -> str | None:
     return next(_misfits(schema, stored, ("answer",)), None)
 
 
+def required_form(schema: Schema) -> str:
+    """What a schema that is not empty requires, apart from items and fields: "a string or null"."""
+    # A pattern only admits a number or a boolean as text, so this leaves it out.
+    named = [choice for choice in schema.get("anyOf", [schema]) if "pattern" not in choice]
+    return " or ".join(dict.fromkeys(map(_described, named)))
+
+
 def _misfits(schema: Schema, value: Any, path: tuple[PathItem, ...]) -> Iterator[str]:
     """Yield the reason if the value at ``path`` fits none of the schema's choices."""
     choices = schema.get("anyOf", [schema])
     candidates = [choice for choice in choices if _has_form(choice, value)]
     if not candidates:
-        # A pattern only admits a number or a boolean as text, so the message leaves it out.
-        named = [choice for choice in choices if "pattern" not in choice]
-        wanted = dict.fromkeys(map(_described, named))
-        yield f"{format_path(path)} must be {' or '.join(wanted)}"
+        yield f"{format_path(path)} must be {required_form(schema)}"
         return
     first_problems = [next(_inner_misfits(choice, value, path), "") for choice in candidates]
     if all(first_problems):

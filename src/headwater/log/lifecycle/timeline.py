@@ -43,7 +43,14 @@ from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, Op
 from headwater.state.runtime.entries import NEXT, RUNTIME, runtime_of
 from headwater.state.runtime.inbox import InboxCursor, StoredMessage
-from headwater.state.runtime.journal import ERRORS, JOURNAL, KEPT, is_refusal, journal_of
+from headwater.state.runtime.journal import (
+    ERRORS,
+    JOURNAL,
+    KEPT,
+    is_refusal,
+    journal_of,
+    unused_answers,
+)
 from headwater.state.runtime.ledger import LEDGER, NOTE, LedgerEntries, RecordedEffect
 from headwater.state.runtime.lifecycle import CANCELLED, StoredWait, outcome_of, start_of, wait_of
 from headwater.state.runtime.spawns import spawns_of
@@ -88,17 +95,20 @@ class Activity:
     """The error of a failed step."""
     traceback: str = ""
     outcome: str = ""
-    """For an effect: returned, refused, failed, unknown or withdrawn."""
+    """For an effect: returned, refused, failed, unknown or withdrawn. A message that a function
+    did not accept as an answer is refused."""
     result: str = ""
-    """For an effect: the text of what it returned or raised."""
+    """For an effect: the text of what it returned or raised. For a refused message: the reason."""
     where: str = ""
     """For a function's wait: the file and line."""
+    changes: int = 0
+    """For a step or a change: how many changes of the state it covers."""
 
     @property
     def title(self) -> str:
         """The type of the activity, for people."""
         if self.outcome in ("refused", "failed", "unknown"):
-            return f"{self.outcome} effect"
+            return f"{self.outcome} {self.kind}"
         return "failed step" if self.error else self.kind
 
     @property
@@ -375,6 +385,7 @@ class Timeline:
         tally.taken += taken
         tally.add(ops)
         activity = tally.activity
+        activity.changes += 1
         activity.version = self._head.version
         activity.duration_ms = max(activity.duration_ms or 0, change.created_at - activity.at)
 
@@ -382,8 +393,13 @@ class Timeline:
         """Close the activities of the messages that a change has taken. Returns their number."""
         cursor = InboxCursor.of(runtime_of(document))
         taken = [message_id for message_id in self._unread if not cursor.is_unread(message_id)]
+        reasons = _reasons_of_unused(document) if taken else {}
         for message_id in taken:
-            self._unread.pop(message_id)._close(change.created_at)
+            activity = self._unread.pop(message_id)
+            activity._close(change.created_at)
+            if reason := reasons.get((message_id, activity.at)):
+                activity.outcome = "refused"
+                activity.result = f"not used: {reason}"
         return len(taken)
 
     def _take_effects(self, change: StateChange, ops: Iterable[Op]) -> None:
@@ -526,7 +542,12 @@ def is_call(effect: RecordedEffect) -> bool:
 
 def short_text(activity: Activity) -> str:
     """An activity's text with short call names: ``charge`` for ``charge~0bdde56c.1``."""
-    return _CALL.sub(r"\1", activity.text) if activity.kind == "effect" else activity.text
+    return short_call(activity.text) if activity.kind == "effect" else activity.text
+
+
+def short_call(name: str) -> str:
+    """The name of a function's call without its digest and count."""
+    return _CALL.sub(r"\1", name)
 
 
 def result_text(effect: RecordedEffect) -> str:
@@ -560,6 +581,13 @@ def _stored_error_text(stored: str) -> str:
     class_name = error["classes"][0].rpartition(":")[2]  # without its module
     text = ": ".join([class_name, *map(str, error["args"])])
     return clipped(text, _MAX_RESULT_CHARACTERS)
+
+
+def _reasons_of_unused(document: Document) -> dict[tuple[int, int], str]:
+    """Why a function has refused its last answers, by each message's id and time."""
+    with suppress(TypeError):  # a program can edit the journal
+        return {(each.message_id, each.sent_at): each.reason for each in unused_answers(document)}
+    return {}
 
 
 def _call_errors(document: Document) -> list[tuple[Any, ...]]:

@@ -7,7 +7,7 @@ takes the message.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from headwater.log.lifecycle.waits import (
     INTERRUPT,
@@ -19,13 +19,23 @@ from headwater.log.lifecycle.waits import (
 from headwater.state.answer_schemas import Schema, misfit, schema_of_published
 from headwater.state.model import Document
 from headwater.state.runtime.asked_questions import NEEDS_ID, AskedNames
-from headwater.state.runtime.journal import CLOSED, NOTES, RECORDS, is_function, journal_of
+from headwater.state.runtime.journal import (
+    CLOSED,
+    NOTES,
+    RECORDS,
+    is_function,
+    journal_of,
+    unused_answers,
+)
 from headwater.state.runtime.lifecycle import cancel_reason
 from headwater.state.runtime.replies import CLOSED_QUESTION
 from headwater.state.runtime.turn_stop import opening_of, topics_of
 
 SCHEMA = "schema"
 """The key of the `Schema` in the record of a function's open question. An empty one is omitted."""
+TYPE_NAME, DEFAULT_TEXT = "type", "default"
+"""The keys of two texts for people in that record. The type is omitted if it is ``object``, and the
+default if there is no timeout. Releases up to 0.12.0 write neither."""
 NOT_ASKED = f"{CLOSED_QUESTION}, or is not being asked"
 SENT_EARLY = "it was sent before the question"
 _SEE_OPEN = '; data["interrupts"] lists the open questions'
@@ -62,6 +72,44 @@ def named_question(document: Document, topic: str) -> dict[str, Any] | None:
     return question if question and question["topic"] == topic else None
 
 
+class OpenQuestion(NamedTuple):
+    """A question as a person needs it. ``value`` is in its stored form."""
+
+    id: str
+    topic: str
+    value: Any
+    schema: Schema
+    type_name: str = ""
+    default: str = ""
+
+
+def open_questions(document: Document) -> list[OpenQuestion]:
+    """The question that a function waits at, or those of a hosted graph, oldest first."""
+    if _is_graph(document):
+        listed = document["data"].get("interrupts")  # any program may have a graph's keys
+        return [
+            OpenQuestion(
+                each["id"], "", each.get("value"), schema_of_published(each.get("response_schema"))
+            )
+            for each in (listed if type(listed) is list else ())
+            if type(each) is dict and is_question_id(each.get("id"))
+        ]
+    if (shown := open_question(document)) is None:
+        return []
+    record = _record_of(document, shown["id"]) or {}
+    texts = record.get(TYPE_NAME, ""), record.get(DEFAULT_TEXT, "")
+    schema = record.get(SCHEMA, {})
+    return [OpenQuestion(shown["id"], shown["topic"], shown["value"], schema, *texts)]
+
+
+def last_refusal(document: Document) -> str:
+    """Why a hosted graph, or a function in its present turn, has last refused an answer."""
+    if _is_graph(document):
+        return str(document["data"].get("refused", ""))
+    reasons = [each.reason for each in unused_answers(document) if each.turn == document["step"]]
+    return f"an answer was not used: {reasons[-1]}" if reasons else ""
+
+
 def _is_graph(document: Document) -> bool:
     return not is_function(document) and {"run_id", "questions"} <= document["data"].keys()
 
@@ -82,17 +130,22 @@ def _refusal_by_function(
 ) -> str | None:
     """Check an answer to a function's question."""
     # This reads the journal, since a rerun hides `data["interrupts"]` until it waits again.
+    question = _record_of(document, question_id)
+    if question is None or question_id in journal_of(document).get(CLOSED, ()):
+        return NOT_ASKED + _SEE_OPEN
+    if question["until"] is not None and question["until"] < now_ms:
+        return f"{NOT_ASKED}: it has timed out"
+    return _refusal_by_schema(question.get(SCHEMA, {}), stored)
+
+
+def _record_of(document: Document, question_id: str) -> dict[str, Any] | None:
+    """The record of a function's question in its journal."""
     journal = journal_of(document)
     waits = list(journal.get(NOTES, {}).values())  # the waits of a clean-up are among the notes
     if cancel_reason(document) is None:
         waits += journal.get(RECORDS, {}).values()
     matches = (wait for wait in waits if type(wait) is dict and wait.get("id") == question_id)
-    question = next(matches, None)
-    if question is None or question_id in journal.get(CLOSED, ()):
-        return NOT_ASKED + _SEE_OPEN
-    if question["until"] is not None and question["until"] < now_ms:
-        return f"{NOT_ASKED}: it has timed out"
-    return _refusal_by_schema(question.get(SCHEMA, {}), stored)
+    return next(matches, None)
 
 
 def _refusal_by_graph(document: Document, question_id: str, stored: Any) -> str | None:

@@ -42,6 +42,8 @@ OUTCOME = "outcome"
 
 CLOSED = "closed"
 """The ids of the last questions, to which a late answer is refused."""
+UNUSED_ANSWERS = "unused answers"
+"""For people: the last answers that were refused, each as an `UnusedAnswer`."""
 UNDONE = "undone"
 """The last turn that made an undo call. It is kept."""
 KEPT = "kept"
@@ -229,6 +231,21 @@ def journal_of(document: Document) -> Mapping[str, Any]:
     """The entries by name, in their stored forms."""
     entries: Mapping[str, Any] = document[_FIELD].get(JOURNAL, {})
     return entries
+
+
+class UnusedAnswer(NamedTuple):
+    """A message that a function has taken and refused. The id is the stored one."""
+
+    message_id: int
+    sent_at: int
+    turn: int
+    reason: str
+
+
+def unused_answers(document: Document) -> list[UnusedAnswer]:
+    """The entry `UNUSED_ANSWERS`, oldest first. A later release may add fields."""
+    stored = journal_of(document).get(UNUSED_ANSWERS, ())
+    return [UnusedAnswer(*each[: len(UnusedAnswer._fields)]) for each in stored]
 
 
 def is_refusal(result: Any) -> bool:
