@@ -150,7 +150,7 @@ def test_all_views_show_a_refusal_a_question_and_a_cancellation(config, hw, addr
         assert part in text and "LookupError: &lt;script" in text and 'class="good"' not in text
         assert "For an answer on <b>approval</b>" in text and "At <code" in text
         assert not re.findall(r".{,80}(?:<script>al|\x1b|ctx\.uuid).{,80}", text)
-        assert text.count(".question-") == text.count("--topic headwater.question-") == 1
+        assert ".question-" not in text  # a past version's question may be closed
 
     hw.cancel("trip", clean_up=False)
     text = fetch(url).text

@@ -4,6 +4,7 @@ Notes:
 - Up to 1,000 selected agents are listed on numbered pages, with the most recently updated first.
 - With more, a page has up to 50 matches among the next 1,000, sorted by id. ``sort`` then sorts
   each 1,000 separately, and ``owner`` omits finished and sleeping agents.
+- A drill's shadows are listed only if ``kind`` names their kind.
 - Cancelled agents are found by examining the failed ones.
 - With a label and a kind or status, the shorter list is scanned until 1,000 ids are in both.
 - Examining a finished or sleeping agent reads the index. The last 12,000 are cached, but a list
@@ -20,9 +21,10 @@ from typing import NamedTuple, Self
 
 from headwater.concurrency.locks import SafeLock
 from headwater.config.convert import as_count
-from headwater.console.census import AgentCensus
+from headwater.console.census import AgentCensus, is_shadow
 from headwater.console.markup import PAGE_ROWS, PageAddress
 from headwater.errors import HeadwaterError
+from headwater.fleet.failures.drills import SHADOW_KIND
 from headwater.fleet.routes.status import LifeStatus, as_statuses, stages_of
 from headwater.lifecycle.queries.finder import Selection, as_waits
 from headwater.lifecycle.queries.status import ListedAgent, StatusReader
@@ -61,7 +63,7 @@ class AgentQuery:
             label=here.get("label").strip(),
             kind=here.get("kind"),
             owner=here.get("owner"),
-            waiting_for=here.get("waiting_for"),
+            waiting_for=here.get("waiting_for").strip(),
             statuses=as_statuses(here.get("status") or ()),
             order=here.get("sort") if here.get("sort") in ORDERS else "",
             after=here.get("after"),
@@ -92,6 +94,7 @@ class AgentQuery:
             self.text in f"{head.agent_id}\0{head.session_id}".casefold()
             and (not self.label or self.label.partition("=")[0] in agent.labels)
             and (not self.owner or (head.owned and head.node_id == self.owner))
+            and (self.kind == SHADOW_KIND or not is_shadow(agent))
             and (not self.statuses or agent.status in self.statuses)
         )
 

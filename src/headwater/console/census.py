@@ -1,7 +1,7 @@
 """The numbers of agents by status, and the agents behind each number.
 
 Notes:
-- "failed" includes cancelled agents. Schedules are not counted.
+- "failed" includes cancelled agents. Schedules and a drill's shadows are not counted.
 - Each count is followed by a pause of ten times its CPU time, up to ten seconds. Counts and lists
   can lag behind an agent's own page by that much.
 - Counts include events that the compactor has yet to commit. If a partition has more than 20,000 of
@@ -28,6 +28,7 @@ from typing import NamedTuple
 
 from headwater.console.partition_copy import AT_WORK, HeadAndLife, PartitionCopy
 from headwater.console.tables import FleetTables
+from headwater.fleet.failures.drills import SHADOW_KIND
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import AgentReport, Route
 from headwater.fleet.routes.status import LifeStatus
@@ -109,7 +110,7 @@ class AgentCensus(FollowedStatuses):
 
     @property
     def counts(self) -> Counter[LifeStatus]:
-        """Without schedules. As in filters, "failed" includes "cancelled"."""
+        """Without schedules and shadows. As in filters, "failed" includes "cancelled"."""
         return sum((each.counts for each in self._parts.values()), Counter())
 
     @property
@@ -175,6 +176,11 @@ class AgentCensus(FollowedStatuses):
                 yield each._replace(status=part.statuses.get(each.entry.head.agent_id, each.status))
 
 
+def is_shadow(agent: ListedAgent) -> bool:
+    """Whether it is a drill's copy of an agent. Its kind decides, and not its id."""
+    return SHADOW_KIND in (agent.life.kind, agent.route and agent.route.kind)
+
+
 def _entries(agents: list[HeadAndLife]) -> list[tuple[IndexEntry, LifeEntry]]:
     return [(IndexEntry(head, b"", ()), life) for head, life in agents]
 
@@ -195,7 +201,7 @@ def _counted(
         if lists is not None:
             statuses[name] = status
             ids[status].append(name)
-        if not is_built_in(name):
+        if not (is_built_in(name) or is_shadow(each)):
             counts[LifeStatus.FAILED if status is LifeStatus.CANCELLED else status] += 1
             if each.life.sleep is not None:
                 asleep += 1

@@ -21,6 +21,7 @@ _MESSAGE = 30_000
 _PARSED = 200_000
 _NAME = 100
 _PARTS = 50
+_NO_ROLE = "message"
 _ROLES = {
     **dict.fromkeys(("human", "request"), "user"),
     **dict.fromkeys(("ai", "model", "response"), "assistant"),
@@ -75,8 +76,14 @@ def chat_of(messages: Sequence[Any], first: int = 0) -> list[ChatTurn]:
             speaker = {"result": "tool", "system": "system"}.get(part.kind, role)
             named = "role" in message and speaker != "tool"
             spoken.append(((speaker, _word(message, "name") if named else ""), part))
-    grouped = groupby(spoken, key=lambda each: each[0])
-    return [ChatTurn(role, name, [part for _, part in parts]) for (role, name), parts in grouped]
+    grouped = groupby(spoken, key=_turn_key)
+    return [ChatTurn(role, name, [part for _, part in parts]) for (role, name, _), parts in grouped]
+
+
+def _turn_key(spoken: tuple[tuple[str, str], ChatPart]) -> tuple[str, str, int]:
+    """A message without a speaker is a turn of its own."""
+    (role, name), part = spoken
+    return role, name, part.index if role == _NO_ROLE else 0
 
 
 def _as_message(value: Any) -> dict[Any, Any]:
@@ -97,7 +104,7 @@ def _role_of(message: dict[Any, Any]) -> str:
         return _ROLES.get(role, role)
     kind = _word(message, "kind", "type")
     by_model = kind == "reasoning" or kind.endswith(_CALLS)
-    return "assistant" if by_model else _ROLES.get(kind, "message")
+    return "assistant" if by_model else _ROLES.get(kind, _NO_ROLE)
 
 
 def _bounded(parts: Iterator[ChatPart]) -> list[ChatPart]:

@@ -16,6 +16,7 @@ from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.config.convert import as_count
 from headwater.console.values import differing
+from headwater.console.waits import wait_text
 from headwater.diagnostics.text import (
     age,
     command_line,
@@ -30,7 +31,7 @@ from headwater.fleet.failures.alerts import Alert
 from headwater.fleet.failures.incidents import Incident
 from headwater.fleet.failures.reports import REPORTED
 from headwater.log.lifecycle.timeline import result_text
-from headwater.log.lifecycle.waits import short_site, shown_topics
+from headwater.log.lifecycle.waits import short_site
 from headwater.state.values.previews import clipped, preview
 
 _IN_LINE = re.compile(r"[^\t\r\n]+")
@@ -114,7 +115,14 @@ def _number(value: float | None) -> str:
 
 def _ago(at: int) -> str:
     ms = wall_ms() - at
+    if ms <= -3_600_000:  # "in 2d" would understate a wait that has just begun by a whole day
+        return f"in {_span(-ms // 60_000 * 60_000)}"
     return f"in {age(-ms)}" if ms < -1000 else f"{age(ms)} ago"
+
+
+def _shown_id(agent_id: str) -> str:
+    """In quotes if a browser would hide some of its spaces."""
+    return agent_id if agent_id == " ".join(agent_id.split()) else f"“{agent_id}”"
 
 
 def _span(ms: int) -> str:
@@ -169,12 +177,13 @@ def templates(config: Config, program: Sequence[str]) -> Environment:
         preview=preview,
         result_text=result_text,
         short_site=short_site,
-        shown_topics=shown_topics,
+        shown_id=_shown_id,
         size=size,
         span=_span,
         steps=partial(json.dumps, separators=(",", ":"), ensure_ascii=False),
         tone=lambda word: _TONE_OF.get(word.lower().replace(" ", "_"), ""),
         utc=lambda at: (utc(at) or "").replace("T", " ").replace("Z", " UTC"),
+        wait_text=wait_text,
         words=_words,
     )
     return environment

@@ -11,6 +11,7 @@ from confluent_kafka import Message
 
 from headwater.concurrency.locks import SafeLock
 from headwater.errors import UndecodableRecord
+from headwater.fleet.failures.drills import SHADOW_KIND
 from headwater.lifecycle.queries.finder import in_batches
 from headwater.log.fold import Head, genesis
 from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, life_in
@@ -131,7 +132,8 @@ class PartitionCopy:
 
     def _read_unknown(self, lists: IndexLists) -> None:
         if self._unknown is None:
-            prefixes = *map(stage_prefix, AT_WORK), EXISTING + SCHEDULE_KIND.encode()
+            shadows = (stage_prefix(stage, SHADOW_KIND) for stage in LifeStage)
+            prefixes = *map(stage_prefix, AT_WORK), EXISTING + SCHEDULE_KIND.encode(), *shadows
             self._unknown = {key_in(row) for prefix in prefixes for row in lists.rows(prefix)}
         self._committed(self._unknown)
         self._unknown = set()
@@ -192,7 +194,8 @@ def _is_tracked(agent: HeadAndLife) -> bool:
     head, life = agent
     is_cancelling = life.is_cancelled and not life.outcome
     is_at_work = stage_of(life, is_owned=head.owned) in AT_WORK
-    return head.exists and (is_at_work or is_cancelling or is_built_in(head.agent_id))
+    is_uncounted = is_built_in(head.agent_id) or life.kind == SHADOW_KIND
+    return head.exists and (is_at_work or is_cancelling or is_uncounted)
 
 
 def _rows(key: bytes, agent: HeadAndLife) -> set[bytes]:

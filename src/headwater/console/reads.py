@@ -8,16 +8,22 @@ from dataclasses import dataclass, field
 from functools import lru_cache, partial
 
 from headwater.concurrency.locks import SafeLock
+from headwater.console.snapshots import SnapshotRows, snapshot_rows
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
 from headwater.fleet.failures.audit import read_audit
 from headwater.fleet.failures.incidents import Incident, TimelineEntry, timeline
 from headwater.fleet.records import AuditRecord, FailureType
 from headwater.log.fold import Head
 from headwater.log.lifecycle.timeline import Activity
+from headwater.log.messages.inboxes import inbox_id, messages_of
 from headwater.log.records import StateChange, parse
+from headwater.log.snapshots.encoding import Pointer
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.history.time_travel import at
 from headwater.recovery.history.timeline import TimelineReader
+from headwater.state.model import Document
+from headwater.state.runtime.entries import runtime_of
+from headwater.state.runtime.inbox import InboxCursor, StoredMessage
 
 NEXT_STEP = "next.step"
 _LARGE_BYTES = 1 << 20
@@ -51,6 +57,9 @@ class PageReads:
         self._timeline_of = lru_cache(_TIMELINES)(
             partial(TimelineReader, recovery, most=_ACTIVITIES)
         )
+        self._snapshots_of = lru_cache(_TIMELINES)(
+            lambda agent_id, before, _chain: snapshot_rows(recovery, agent_id, before)
+        )
 
     def state(self, head: Head, moment: str = "") -> Recovered:
         """The state of an agent whose present head is given, now or at a moment.
@@ -73,6 +82,21 @@ class PageReads:
     def activities(self, agent_id: str) -> list[Activity]:
         """The newest of an agent's timeline, oldest first."""
         return self._timeline_of(agent_id).read()
+
+    def snapshots(self, agent_id: str, before: Pointer | None) -> SnapshotRows:
+        """A page of an agent's snapshots. It is read again only if the agent's chain has changed,
+        or if the agent was deleted.
+        """
+        recovery = self.recovery
+        entry, _ = recovery.lookup(recovery.partition_of(agent_id), agent_id.encode())
+        chain = entry and entry.snapshots, recovery.deletions.last(agent_id)
+        return self._snapshots_of(agent_id, before, chain)
+
+    def inbox(self, agent_id: str, document: Document) -> list[StoredMessage]:
+        """The messages that the agent with this state can still take."""
+        found = self.recovery.recover_or_empty(inbox_id(agent_id, self.recovery.partitions))
+        cursor = InboxCursor.of(runtime_of(document))
+        return list(cursor.select(messages_of(found.agent.document), ()))
 
     def timeline(self, incident: Incident) -> list[TimelineEntry]:
         """The timeline of `headwater incident` by time, and the first steps of recovered agents."""

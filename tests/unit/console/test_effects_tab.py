@@ -20,7 +20,7 @@ def test_a_diverged_effect_shows_why_and_how_to_decide_it(ended_at, text):
     head = genesis("a")
     rows = [(effect, effect_status(effect, head))]
     tabs = templates(Config(bootstrap_servers="memory"), ["headwater"]).get_template("tabs.html")
-    content = SimpleNamespace(rows=rows, divergence_of=divergence_of)
+    content = SimpleNamespace(rows=rows, divergence_of=divergence_of, name_of=str)
     html = tabs.make_module({"head": head}).effects(content)
     for part in ("Stopped because the repeated step has diverged", text, "To make it anyway"):
         assert part in html

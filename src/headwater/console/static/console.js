@@ -101,7 +101,9 @@ function schedule(tookMs = 0) {
 
 function travel(slider) {
   find("#shown").textContent = slider.value;
-  const fields = [...new FormData(slider.form)].filter(([, value]) => value);
+  const form = new FormData(slider.form);
+  if (slider.value === slider.max) form.delete("at"); // the newest version is live
+  const fields = [...form].filter(([, value]) => value);
   wanted = `${location.pathname}?${new URLSearchParams(fields)}`;
   load();
 }

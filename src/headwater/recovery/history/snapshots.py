@@ -9,6 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import islice, takewhile
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from headwater.errors import AgentNotFound, ConfigError
 from headwater.log.messages.inboxes import is_inbox
@@ -17,7 +20,7 @@ from headwater.log.snapshots.encoding import Pointer, Snapshot
 from headwater.log.snapshots.integrity import VERIFICATION_ERRORS
 from headwater.log.snapshots.outline import Outline, outline_of
 from headwater.recovery.bulk import read_head_and_life
-from headwater.recovery.chains import SnapshotChain
+from headwater.recovery.chains import SnapshotChain, walk_back
 from headwater.recovery.history.past import Past
 from headwater.recovery.history.time_travel import past_of
 from headwater.recovery.recover import Recovery
@@ -26,6 +29,7 @@ from headwater.wire import codec
 
 _MOST_SNAPSHOTS = 1000
 """A listing looks at no more than this many of an agent's newest snapshots."""
+_PAGE_ROWS, _PAGE_BYTES = 30, 8 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,6 +81,38 @@ def list_snapshots(
     newest = islice(newest_first(past, since), _MOST_SNAPSHOTS)
     since_deletion = takewhile(lambda info: info.version >= first_version, newest)
     return last_of_each(since_deletion, session, limit)
+
+
+class SnapshotPage(NamedTuple):
+    """Whole chains of snapshots, newest first. Older ones may precede the full one ``last``."""
+
+    snapshots: list[SnapshotInfo]
+    last: Pointer | None
+    warnings: list[str]
+
+
+def snapshot_page(recovery: Recovery, agent_id: str, before: Pointer | None) -> SnapshotPage:
+    """The agent's newest chains, or those before a page's ``last``. The page ends with the chain
+    that fills it, so its cost does not depend on how many others there are.
+    """
+    past = past_of(recovery, agent_id)
+    chains = past.chains()
+    if before is not None and past.entry is not None:
+        entry = replace(past.entry, snapshots=(before,))
+        chains = islice(walk_back(entry, past.reader, past.warnings.append), 1, None)
+    since = time.time() - recovery.config.snapshots_keep.total_seconds()
+    deletion = recovery.deletions.last(agent_id)
+    first_version = 0 if deletion is None else deletion.version
+    found: list[SnapshotInfo] = []
+    for chain in chains:
+        infos = [each for each in _describe_chain(past, chain) if each.version >= first_version]
+        found += reversed(infos)
+        if not infos or infos[0].created_at.timestamp() < since:
+            break
+        is_full = len(found) >= _PAGE_ROWS or sum(e.size_bytes for e in found) >= _PAGE_BYTES
+        if is_full and past.read(chain.pointers[0]).previous:
+            return SnapshotPage(found, chain.pointers[0], past.warnings)
+    return SnapshotPage(found, None, past.warnings)
 
 
 def _list_session(recovery: Recovery, session: str, limit: int) -> list[SnapshotInfo]:
