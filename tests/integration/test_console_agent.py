@@ -259,6 +259,7 @@ def test_a_failing_agent_shows_its_traceback(hw, config, url, page):
     sees(page, "#result", "mended")
 
 
+@pytest.mark.long
 def test_an_agent_without_attempts_shows_its_traceback_and_is_resumed(hw, config, url, page):
     hw.start("exhausted", kind=giving_up)
     visit(page, url, "exhausted", "#halt", re.compile("Out of attempts.*in look_up", re.DOTALL))
@@ -277,6 +278,7 @@ def test_an_unknown_effect_is_decided_before_the_agent_is_started(hw, config, ur
     sees(page, "#result", "paid")
 
 
+@pytest.mark.long
 def test_a_paused_or_quarantined_agent_shows_why_and_continues(hw, config, url, page):
     hw.start("held", kind=returning)
     visit(page, url, "held", "#wait", "on go")
@@ -302,6 +304,7 @@ def test_a_node_takes_over_the_agent_of_a_dead_program(hw, config, url, page):
     sees(page, "#wait", "on go")
 
 
+@pytest.mark.long
 def test_a_reported_failure_shows_like_any_other(hw, config, url, page):
     say(hw, "repeating", "again")
     with healing(config, *built_in()):
@@ -393,6 +396,7 @@ def test_a_loop_reads_well_and_stepping_forward_makes_its_page_live(hw, url, pag
     sees(page, ".activities", "3 changes")
 
 
+@pytest.mark.long
 def test_a_drills_shadows_are_neither_listed_nor_counted(hw, config, url, page):
     def total():
         return sum(map(int, re.findall(r"<strong>(\d+)<", fetch(f"{url}/agents").text)))

@@ -212,7 +212,7 @@ def test_sources_limits_schedules_and_dead_letters_need_no_consumer_group(fleet,
         f"{fleet.url}/sources",
         r"no groups .* Reading tickets\S+ Ticket n1 – 0 ",
         "Kind Report 2 agents at once 2 1 &lt;model&gt; 1 call at once 600 calls in 1m 1 1 ",
-        r"Waiting leap-day Search 0 3 29 2 \* UTC – in \d+\w Paused resting",
+        r"Waiting leap-day Search 0 3 29 2 \* UTC – in \d+\w( \d+\w)? Paused resting",
         r"Dead letters 1 .* tickets\S+\[0\]@1 Ticket .*JSON",
     )
     monkeypatch.setattr(sources, "PAGE_ROWS", 1)

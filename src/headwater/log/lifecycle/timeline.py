@@ -102,7 +102,7 @@ class Activity:
     where: str = ""
     """For a function's wait: the file and line."""
     changes: int = 0
-    """For a step or a change: how many changes of the state it covers."""
+    """For a step or a change: how many changes it covers, apart from Headwater's own."""
 
     @property
     def title(self) -> str:
@@ -385,7 +385,8 @@ class Timeline:
         tally.taken += taken
         tally.add(ops)
         activity = tally.activity
-        activity.changes += 1
+        if _is_visible(ops, taken):
+            activity.changes += 1
         activity.version = self._head.version
         activity.duration_ms = max(activity.duration_ms or 0, change.created_at - activity.at)
 

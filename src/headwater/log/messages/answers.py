@@ -107,7 +107,7 @@ def last_refusal(document: Document) -> str:
     if _is_graph(document):
         return str(document["data"].get("refused", ""))
     reasons = [each.reason for each in unused_answers(document) if each.turn == document["step"]]
-    return f"an answer was not used: {reasons[-1]}" if reasons else ""
+    return reasons[-1] if reasons else ""
 
 
 def _is_graph(document: Document) -> bool:

@@ -8,6 +8,7 @@ Notes:
   Until then, or if the node died, it is open, and "1.2 s+" is the time to its last record.
 - A "change" covers consecutive changes outside of steps, and steps of nodes before 0.4.0.
 - A "message" lasts until the agent took it. Without a sender, it names the sending process.
+  Its outcome is "refused" if a function did not accept it as an answer.
 - A "wait" lasts until the next step began.
 - "claimed" and "released" are changes of owner. "moved" is a takeover, or a claim followed by a
   step on another node.
