@@ -296,7 +296,9 @@ def test_a_paused_or_quarantined_agent_shows_why_and_continues(hw, config, url, 
 
 @pytest.mark.long
 def test_a_node_takes_over_the_agent_of_a_dead_program(hw, config, url, page):
-    code = "import headwater, os; hw = headwater.connect(); agent = hw.agent('left'); os._exit(0)"
+    code = (
+        "import headwater, os\nwith headwater.connect(lease=3) as hw, hw.agent('left'): os._exit(0)"
+    )
     say(hw, "left", "one")
     subprocess.run([sys.executable, "-c", code], env=environment(config), check=True)
     visit(page, url, "left", "#halt", "The program test has ended")
