@@ -49,6 +49,15 @@ def test_a_repeated_answer_by_name_does_not_reach_the_next_question(invoices):
         assert h.result("a") == [True, None]
 
 
+def test_an_answer_by_name_must_fit_its_question(invoices):
+    with Harness(invoices) as h:
+        h.start("a", kind=invoices, task=["pay"])
+        with pytest.raises(AnswerRefused, match="must be a boolean"):
+            h.send("a", "yes", topic="pay")
+        h.send("a", True, topic="pay")
+        assert h.result("a") == [True]
+
+
 def test_each_name_answers_its_first_question(invoices):
     with Harness(invoices) as h:
         h.start("a", kind=invoices, task=["pay", "ship"])

@@ -12,7 +12,7 @@ from headwater.lifecycle.queries.confirmation import confirmed
 from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.log.lifecycle.waits import is_question_id
 from headwater.log.messages.answers import refusal_of
-from headwater.producer.messages.inbox_writer import MayNeedId
+from headwater.producer.messages.inbox_writer import MayBeAnswer
 from headwater.producer.messages.inboxes import message_key, message_types
 from headwater.producer.sessions.context import Context
 
@@ -23,7 +23,7 @@ def sending(
     """``Client.send`` without a start. An ordinary message needs no read of the state."""
     send = partial(context.inboxes.sending_checked, agent_id, payload, topic, key, sender)
     if not is_question_id(topic):
-        with suppress(MayNeedId):
+        with suppress(MayBeAnswer):
             return (yield from send(screens_name=True))
     yield from checking(context, agent_id, payload, topic, key)
     return (yield from send())

@@ -41,23 +41,16 @@ SENT_EARLY = "it was sent before the question"
 _SEE_OPEN = '; data["interrupts"] lists the open questions'
 
 
-def may_need_id(topic: str, waits_for: WaitNames) -> bool:
-    """Whether an answer on ``topic`` may have to name its question's id, judging by a life entry.
-
-    That is the case if the topic is the name of an open question, and the agent has had another
-    question. The entry shows this because a wait includes the ids of the last closed questions.
-    """
+def may_answer(topic: str, waits_for: WaitNames) -> bool:
+    """Whether ``topic`` may be the name of an open question, judging by a life entry."""
     names = waits_for or ()
-    if topic not in names or INTERRUPT not in names:
-        return False
-    question_ids = [name for name in names if is_question_id(name)]
-    return len(question_ids) > 1
+    return topic in names and INTERRUPT in names and any(map(is_question_id, names))
 
 
 def refusal_of(document: Document, topic: str, stored: Any, now_ms: int) -> str | None:
     """Why a message with the payload ``stored`` would be refused as an answer; else None."""
     if not is_question_id(topic):
-        return _refusal_of_name(document, topic)
+        return _refusal_of_name(document, topic, stored)
     if topic.startswith(QUESTION):
         return _refusal_by_function(document, topic, stored, now_ms)
     return _refusal_by_graph(document, topic, stored) if _is_graph(document) else None
@@ -114,7 +107,7 @@ def _is_graph(document: Document) -> bool:
     return not is_function(document) and {"run_id", "questions"} <= document["data"].keys()
 
 
-def _refusal_of_name(document: Document, topic: str) -> str | None:
+def _refusal_of_name(document: Document, topic: str, stored: Any) -> str | None:
     """Check a message whose topic is not a question's id, but may be a question's name."""
     question = named_question(document, topic)
     if question is None:
@@ -122,7 +115,10 @@ def _refusal_of_name(document: Document, topic: str) -> str | None:
     if topic in topics_of(opening_of(document)):
         # A stop may be on its way, after which a chat takes such a message as its next input.
         return None
-    return None if AskedNames(document).answers(topic, question["id"]) else NEEDS_ID
+    if not AskedNames(document).answers(topic, question["id"]):
+        return NEEDS_ID
+    schemas = (each.schema for each in open_questions(document) if each.id == question["id"])
+    return _refusal_by_schema(next(schemas, {}), stored)
 
 
 def _refusal_by_function(

@@ -39,7 +39,7 @@ from headwater.log.fold import Head
 from headwater.log.lifecycle.deletions import ERASES, KEEPS
 from headwater.log.lifecycle.entry import ExpirySeal, LifeNote
 from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, situation_in
-from headwater.log.messages.answers import may_need_id
+from headwater.log.messages.answers import may_answer
 from headwater.log.messages.deleted_inboxes import deletion_entries, has_returned, returning_ops
 from headwater.log.messages.inboxes import (
     MAX_BATCH,
@@ -117,7 +117,7 @@ class _Parcel(NamedTuple):
     needs_reader: bool = False
     """Whether the parcel is refused if the agent can never read it."""
     screens_name: bool = False
-    """Whether `MayNeedId` applies. The parcel then has one letter, and ``needs_reader``."""
+    """Whether `MayBeAnswer` applies. The parcel then has one letter, and ``needs_reader``."""
 
 
 _Outgoing = QueuedWrite[_Parcel]
@@ -218,9 +218,9 @@ class AgentBeingDeleted(AgentNotFound):
     """The agent's deletion or expiry has begun, and its id is not free yet."""
 
 
-class MayNeedId(HeadwaterError):
+class MayBeAnswer(HeadwaterError):
     """Nothing was sent. According to the agent's life entry, the message may be an answer that is
-    addressed by a name where an id is needed. Only the agent's state can decide that.
+    addressed by a name. Only the agent's state shows whether it would be refused.
     """
 
 
@@ -719,8 +719,8 @@ class InboxWriter(GroupCommit[_Parcel]):
                 return self._refusal.error
         if parcel.screens_name and (known := self._life.known):
             message, _ = parcel.letters[0]
-            if may_need_id(message.topic, known.life.waits_for):
-                return MayNeedId()
+            if may_answer(message.topic, known.life.waits_for):
+                return MayBeAnswer()
         try:
             return change.add_all(
                 parcel.letters, parcel.limits, asks_run=parcel.asks_run, released=parcel.released

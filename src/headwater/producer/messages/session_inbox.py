@@ -107,7 +107,7 @@ class InboxStore(Protocol):
     ) -> Staged[int]:
         """:meth:`sending` for ``Client.send``. Unlike a send of Headwater's own messages, it raises
         `KeyReused`, and is refused if the agent can never read the message. With ``screens_name``,
-        it may raise `MayNeedId` instead of sending.
+        it may raise `MayBeAnswer` instead of sending.
         """
 
     def calling(
