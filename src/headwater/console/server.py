@@ -174,7 +174,7 @@ class ConsoleSite:
             return await self._refuse(request, visitor)
         response = web.Response(status=303, headers={"Location": here.changed()})
         if visitor is visitors.BY_TOKEN:
-            secure = request.headers.get("X-Forwarded-Proto") == "https"
+            secure = visitors.came_by_tls(request)
             cookie = self._logins.new_cookie()
             response.set_cookie(self._cookie, cookie, httponly=True, samesite="Lax", secure=secure)
         return response
@@ -197,6 +197,7 @@ class ConsoleSite:
         has_tried = request.method == "POST" or "token" in request.query
         data = {
             "refused": visitor is WRONG_TOKEN and has_tried,
+            "has_expired": self._cookie in request.cookies,
             "variable": None if self._is_generated else TOKEN_VARIABLE,
         }
         response = self._render("sign_in", 401, data)

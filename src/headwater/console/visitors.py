@@ -10,6 +10,7 @@ Notes:
   slowed, so the token must be random.
 - After "Sign out", this process refuses copies of the cookie. In other instances and after a
   restart, a copy stays valid until it expires.
+- The cookie is ``Secure`` if the proxy names HTTPS in ``X-Forwarded-Proto`` or ``Forwarded``.
 - A proxy is recognised by the connection's address, never by ``X-Forwarded-For``. A user header
   that appears twice is ignored. Other requests need the token, and are refused if none is set.
 - Requests are logged if you set a token, a proxy or ``-v``. ``login`` is proxy, token, cookie,
@@ -166,6 +167,13 @@ class AccessLog:
         """As a JSON string in ASCII, which can end neither its field nor its line."""
         text = text.replace(self._token, "***") if self._token else text
         return json.dumps(text[:_LOGGED_LENGTH])
+
+
+def came_by_tls(request: web.BaseRequest) -> bool:
+    """Whether a proxy says that the browser uses HTTPS. In a chain, the first proxy knows."""
+    schemes = [each.get("proto", "") for each in request.forwarded[:1]]
+    schemes.append(request.headers.get("X-Forwarded-Proto", "").partition(",")[0])
+    return "https" in (each.strip().lower() for each in schemes)
 
 
 def without_request_text(record: logging.LogRecord) -> bool:

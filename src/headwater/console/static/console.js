@@ -66,8 +66,12 @@ async function load() {
   const url = wanted;
   const began = performance.now();
   try {
-    const response = await fetch(url ?? location.href, { signal: AbortSignal.timeout(60000) });
-    if (response.status === 401) return location.reload();
+    const options = { redirect: "manual", signal: AbortSignal.timeout(60000) };
+    const response = await fetch(url ?? location.href, options);
+    // The sign-in has expired. A proxy then refuses, or redirects to its own page for signing in.
+    if (response.type === "opaqueredirect" || [401, 403].includes(response.status)) {
+      return location.reload();
+    }
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     if (url === wanted) {
       patch(find("main"), page.querySelector("main"));
