@@ -9,6 +9,9 @@ from __future__ import annotations
 
 import msgspec
 
+from headwater.fleet.components import kind_component
+from headwater.fleet.failures.drills import SHADOW_KIND
+
 from .aggregates import Cell
 from .samples import CommitSample, KindCounts, NodeSample, OutcomeSample
 
@@ -58,6 +61,8 @@ def components(source: str, part: str) -> tuple[str, ...]:
     """The components whose metrics include the samples of ``source`` about ``part``."""
     if not source.startswith("node:"):
         return (part,)
+    if part == kind_component(SHADOW_KIND):  # a drill's work is not the fleet's
+        return (source, part)
     return (source, FLEET) if part == source else (source, part, FLEET)
 
 

@@ -8,6 +8,7 @@ import threading
 from collections import Counter
 from contextlib import ExitStack, closing, nullcontext, suppress
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -15,6 +16,7 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 import headwater
+from consumers.strategies.alerts.escalation import Escalator
 from headwater import Done, Failed, HostedAgent, Source, Wait
 from headwater.cli import cli
 from headwater.concurrency.clock import wall_ms
@@ -28,6 +30,7 @@ from headwater.fleet.clients import FleetProducer
 from headwater.fleet.conditions import Condition
 from headwater.fleet.failures.alerts import escalation_of, resolved
 from headwater.fleet.records import ProcessRole
+from headwater.fleet.routes.table import read_routes
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.node.ownership import sleepers
@@ -41,6 +44,7 @@ from tests.support.console import fetch, serving
 from tests.support.fleet import await_compacted
 from tests.support.living import Echo, Search
 from tests.support.processes import environment, eventually
+from tests.support.shown_commands import check_commands
 from tests.support.stage import compacting
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(300)]
@@ -159,21 +163,35 @@ def test_an_agent_says_when_it_started_how_long_it_took_and_what_it_waits_for(fl
     assert "Took" not in pages and "Started" not in fetch(f"{url}/plain").text
 
 
-def test_a_closed_alert_is_green_only_if_its_agent_works(fleet):
+def test_a_closed_alert_is_green_only_if_its_agent_worked_then(fleet):
     badges = {
         "gave-up": 'bad">Out of attempts<',
         "failed": 'bad">Failed or cancelled<',
         "without-a-route": ' ">Ended<',
         "found": 'good">Resolved<',
     }
+    view = Mock(route=read_routes(fleet.config).get)
     with closing(FleetProducer(fleet.config)) as sender:
         for name, badge in badges.items():
             alert = escalation_of(
                 Condition("AgentFailing", f"agent:{name}", "fails"), "", wall_ms()
             )
-            sender.put("escalations", alert.failure_id, resolved(alert, wall_ms(), "strategy:s"))
+            Escalator(sender, view, [], "s").publish(resolved(alert, wall_ms(), "strategy:s"))
             for path in ("", f"incidents?q=agent:{name}", f"incidents/{alert.failure_id}"):
                 shows(f"{fleet.url}/{path}", badge)
+
+
+def test_the_overviews_problems_lead_to_their_agents_and_commands(fleet, page):
+    page.goto(fleet.url)
+    assert page.inner_text("#unhosted-1 code") == "headwater node run MODULE:CLASS"
+    sees(page, "#missing", "Retention, Detector")
+    page.click("#unhosted-1 a")
+    sees(page, "#agents .name a", "helper")
+    page.goto(f"{fleet.url}/sources")
+    sees(page, "#schedules code", "headwater schedules resume resting")
+    check_commands(page)
+    page.click("#limits .n a")
+    sees(page, "#agents .name a", "report-")
 
 
 @pytest.mark.long
@@ -182,7 +200,7 @@ def test_the_alert_of_a_kind_leads_to_its_agents(fleet, page):
     alert = escalation_of(condition, "", wall_ms())
     with closing(FleetProducer(fleet.config)) as sender:
         sender.put("escalations", alert.failure_id, alert)
-    for path, link in [("", "#open .label"), (f"incidents/{alert.failure_id}", "h1 a")]:
+    for path, link in [("", "#open .label"), (f"incidents/{alert.failure_id}", "#cause a")]:
         page.goto(f"{fleet.url}/{path}")
         page.click(link)
         page.wait_for_url("**/agents?kind=Unhosted")
@@ -227,7 +245,7 @@ def test_a_source_without_a_node_has_the_lag_of_its_group(fleet):
     says(f"{fleet.url}/sources", "Ticket n1 – 0 ")
     fleet.stop()
     fleet.produce("1", "2", "3")
-    says(f"{fleet.url}/sources", r"Not read tickets\S+ Ticket none \[0\] 3 3 ")
+    says(f"{fleet.url}/sources", r"Not read tickets\S+ Start a node .* Ticket none \[0\] 3 3 ")
 
 
 def change_at_random(hw, rng, statuses):

@@ -30,12 +30,13 @@ from headwater.drill.shadow_agent import FIELD, is_shadow
 from headwater.drill.step_log import read_step_log
 from headwater.ext.langgraph import HostedGraph
 from headwater.fleet.failures.alerts import firing
-from headwater.fleet.failures.drills import drill_conditions
+from headwater.fleet.failures.drills import DrillVerdict, drill_conditions
+from headwater.fleet.failures.incidents import read_incidents
 from headwater.fleet.routes.table import Routes, read_routes
 from headwater.fleet.tables import read_tables
 from headwater.kafka.topics.setup import connect_fleet
 from tests.support.clusters import Kafka, fresh_config
-from tests.support.console import fetch, serving
+from tests.support.console import LOGIN, chromium, fetch, serving
 from tests.support.living import Echo, Search, node_in_process
 from tests.support.nodes import nodes_on
 from tests.support.processes import Programs, eventually, programs
@@ -162,6 +163,31 @@ def test_a_missed_target_is_an_exit_code_and_an_alert(hw: Client, config: Config
     assert alerts_after(config, hours=10_000) == []  # it was never scheduled
 
 
+@pytest.mark.long
+def test_the_console_shows_a_drill_and_no_outage(hw, config, started, tmp_path):
+    seen = set()
+
+    def has_ended():
+        seen.add((page.inner_text("#health"), *page.locator("#tiles b").all_inner_texts()[2:]))
+        return not program.running
+
+    with serving(config) as url, chromium() as browser:
+        page = browser.new_page(extra_http_headers=LOGIN)
+        page.goto(url)
+        page.locator("#health").wait_for()
+        before = page.inner_text("#health"), *page.locator("#tiles b").all_inner_texts()[2:]
+        program = begin_drill(started, tmp_path, "node-failure", "--detect-within", "1ms")
+        page.locator("#drills .badge", has_text="Running").wait_for()
+        eventually(lambda: has_ended() or page.locator("#drills .bad").count(), 120, "its end")
+        assert {each for each in seen if each[0] != "Needs attention"} == {before}
+        page.locator("#drills tr", has_text="Failed").first.get_by_role("link").click()
+        page.locator("#drill", has_text="Missed: detection took").wait_for()
+        assert page.inner_text("h1 .badge") == "Drill failed"
+        assert page.locator("main a[href^='/agents']").count() == 0
+    program.await_status(Exit.FAILED)
+    assert drill(config, "forget", "node-failure", "--yes").exit_code == Exit.OK
+
+
 def begin_drill(started, directory, *words, hangup="SIG_DFL"):
     """A drill in a process of its own, whose shadows are at work."""
     code = f"import os, sys, signal as s; s.signal(s.SIGHUP, s.{hangup}); "
@@ -198,6 +224,9 @@ def test_a_drill_cleans_up_after_any_number_of_signals(
     assert not list(tmp_path.iterdir())
     has_failed = any("slow-node failed" in each.message for each in conditions(hw.config))
     assert has_failed == (status == Exit.FAILED)
+    report = shown(drill(hw.config, "history", "--json"))[-1]
+    assert report["problems"] == [f"it was ended by {number.name}"]
+    assert report["interrupted"] == (not has_failed)
     assert drill(hw.config, "forget", "slow-node", "--yes").exit_code == Exit.OK
 
 
@@ -335,6 +364,8 @@ def test_other_drills_on_shadows(hw: Client, config: Config, kind: str) -> None:
     result = drill(config, kind, "--shadow", "--json")
     check_passed(shown(result), kind)
     assert result.exit_code == Exit.OK
+    own = [each for each in read_incidents(config) if shown(result)["drill_id"] in each.component]
+    assert own and all(each.is_of_drill for each in own), own
     check_untouched(hw)
 
 
@@ -437,7 +468,10 @@ def test_only_the_end_of_a_drill_postpones_its_alert(headwater_kafka, monkeypatc
     writer(every=timedelta(hours=1)).begin()
     assert drill(empty, "forget", "layers", "--dry-run").exit_code == Exit.OK
     assert alerts_after(empty, hours=2) == ["DrillFailed", "DrillOverdue"]
-    writer(every=None).end("", 1)  # a drill by hand keeps the schedule
+    verdict = partial(DrillVerdict, kind="layers", started_at=alert_state.wall_ms())
+    writer(every=None).end(verdict(result="interrupted"), "it was ended by SIGINT")
+    assert alerts_after(empty, hours=2) == ["DrillFailed", "DrillOverdue"]
+    writer(every=None).end(verdict(result="passed"), "")  # a drill by hand keeps the schedule
     assert (alerts_after(empty, hours=3), alerts_after(empty, hours=4)) == ([], ["DrillOverdue"])
     assert drill(empty, "forget", "layers", "--yes").exit_code == Exit.OK
     assert alerts_after(empty, hours=10_000) == []

@@ -12,9 +12,11 @@ from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.fleet.clients import FleetProducer
+from headwater.fleet.components import agent_named
 from headwater.fleet.failures.alerts import Alert, firing
 from headwater.fleet.failures.audit import audit
-from headwater.fleet.failures.drills import SHADOW_KIND, is_of_drill
+from headwater.fleet.failures.drills import is_marked, is_of_drill
+from headwater.fleet.failures.endings import ending_of
 from headwater.fleet.records import Escalation, EscalationStatus, RecoveryResult, RecoveryStatus
 from headwater.fleet.sizes import RECORD_BYTES
 
@@ -114,6 +116,7 @@ class Escalator:
             opened_at=known.opened_at,
             updated_at=wall_ms(),
             drill=known.drill,
+            ending=self._ending(known),
         )
         journal.audit("escalation.closed", message)
         self._put(journal, closed, wait=False)
@@ -121,7 +124,9 @@ class Escalator:
     def publish(self, escalation: Escalation) -> None:
         """Write the escalation of a condition, or its end, and notify in the background."""
         is_over = escalation.status is EscalationStatus.RESOLVED
-        if not is_over:
+        if is_over:
+            escalation = replace(escalation, ending=self._ending(escalation))
+        else:
             escalation = replace(escalation, drill=self._drill(escalation.component))
         # The audit of an end does not repeat the message. The end may follow an erasure, which
         # leaves later records in place if the id is used again.
@@ -168,10 +173,14 @@ class Escalator:
 
     def _drill_of(self, result: RecoveryResult) -> bool | None:
         """Like :meth:`_drill`, for a failure. A drill's shadow agent may be deleted before its
-        failure is escalated, so the kind in the failure's context counts, too.
+        failure is escalated, so the mark in the failure's context counts, too.
         """
-        is_of_shadow = failure_of(result).context.get("kind") == SHADOW_KIND
-        return is_of_shadow or self._drill(result.component)
+        return is_marked(failure_of(result)) or self._drill(result.component)
+
+    def _ending(self, escalation: Escalation) -> str | None:
+        """The field ``ending`` of an escalation that closes now."""
+        agent_id = agent_named(escalation.component)
+        return None if agent_id is None else ending_of(escalation, self._fleet.route(agent_id))
 
     def _is_due_again(self, escalation: Escalation, notifier: Notifier) -> bool:
         """Whether to repeat a notification: it has no receipt and its retry period is not over, or

@@ -13,7 +13,7 @@ takes ``path=["data","plan"]``, and ``diff`` takes ``from``. The status and the 
 ``checkpoints`` and ``inbox`` ignore ``at``.
 
 ``/sources`` shows sources, limits, schedules (paged by ``after``) and dead letters (by ``page``).
-``/incidents`` takes ``q``, ``page``, and ``status=open`` or ``resolved``.
+``/incidents`` takes ``q``, ``page``, and ``status=open``, ``resolved`` or ``drill``.
 
 The modules ``visitors``, ``listing``, ``census``, ``sources`` and ``cluster`` describe their own
 limits.
@@ -29,7 +29,7 @@ Notes:
   reads its partition of events once, follows the 8 most recently viewed agents, and shows the
   newest 10,000 entries.
 - An alert about an agent's steps also closes when the agent gives up. It reads "Resolved" only
-  while the agent's route shows that it is running or has a result.
+  if the agent was running or had a result then.
 - An incident's page reads the audit log from the incident's start, and its durations compare the
   clocks of different machines. A "next step" is an agent's first change under a new claim. The page
   shows the earliest five among up to 50 recovered agents, while their events are retained.

@@ -1,33 +1,32 @@
-"""What the pages of the fleet show: the overview, the lists, and an incident."""
+"""What the pages of the fleet show: the overview and the lists."""
 
 from __future__ import annotations
-
-from itertools import pairwise
 
 from headwater.console.agent_list import ORDERS, AgentQuery
 from headwater.console.census import AgentCensus
 from headwater.console.cluster import ClusterWatch
-from headwater.console.markup import PageAddress, PageData
+from headwater.console.markup import PageAddress, PageData, heading
 from headwater.console.plots import plots_of
-from headwater.console.reads import NEXT_STEP
 from headwater.console.sources import limit_rows, source_rows
 from headwater.fleet.components import SERVICES, source_component
-from headwater.fleet.failures.incidents import FINISHED, Incident, TimelineEntry, find, timeline
+from headwater.fleet.failures.drills import SHADOW_KIND
+from headwater.fleet.failures.incidents import Incident
 from headwater.fleet.metrics import FLEET
-from headwater.fleet.processes import live_by_role
+from headwater.fleet.processes import ProcessView, live_by_role
 from headwater.fleet.records import ProcessRole, Severity
 from headwater.fleet.routes.status import LifeStatus
 from headwater.log.snapshots.index_lists import LifeStage
 
-_TIMELINE_ROWS = 200
+_DRILLS_SHOWN = 5
 
 
 def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
-    """Health, open failures, metrics, nodes and services."""
+    """Health, open failures, metrics, nodes, services and drills. Nothing else counts a drill."""
     cluster, component = watch.cluster(), here.get("of", FLEET)
     tables, census = cluster.tables, cluster.census()
     counts = _counts(census)
-    processes, found = tables.processes(), tables.incidents()
+    processes = _without_drills(tables.processes())
+    found = [each for each in tables.incidents() if not each.is_of_drill]
     latest, series = tables.metrics(component)
     live, rank = live_by_role(processes), list(Severity).index
     nodes = [each for each in processes if each.role is ProcessRole.NODE]
@@ -38,8 +37,9 @@ def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
         "unlisted": cluster.uncounted,
         "open": sorted((i for i in found if i.open), key=lambda i: -rank(Severity(i.severity))),
         "past": [each for each in found[:100] if not each.open][:3],
-        "alerts": tables.alerts(),
-        "ending": tables.ending,
+        "alerts": {key: alert for key, alert in tables.alerts().items() if not alert.drill},
+        "drills": tables.drills()[:_DRILLS_SHOWN],
+        "drilled": {each.failure_id for each in tables.incidents() if each.verdict},
         "unescalated": tables.unescalated(),
         "nodes": nodes,
         "routed": tables.routed,
@@ -49,7 +49,9 @@ def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
         "missing": [role.lower() for role in SERVICES if not live[role]],
         "clients": len(live[ProcessRole.CLIENT]),
         "component": component,
-        "latest": {each.component: each for each in latest},
+        "latest": {
+            each.component: each for each in latest if not tables.is_of_drill(each.component)
+        },
         "plots": plots_of(series, tables.as_of, fleet=component == FLEET),
     }
 
@@ -64,7 +66,8 @@ def agents(watch: ClusterWatch, here: PageAddress) -> PageData:
     total = None
     if counts is not None and not query.has_filter and query.statuses != {LifeStatus.CANCELLED}:
         total = sum(counts.get(each, 0) for each in query.statuses or counts)
-    owners = {each.node_id for each in cluster.tables.processes() if each.role not in SERVICES}
+    processes = _without_drills(cluster.tables.processes())
+    owners = {each.node_id for each in processes if each.role not in SERVICES}
     return {
         "found": found,
         "counts": {} if query.has_filter else counts,
@@ -74,11 +77,17 @@ def agents(watch: ClusterWatch, here: PageAddress) -> PageData:
         "total": paging.total if is_all else total,
         "choices": {
             "status": list(LifeStatus),
-            "kind": sorted({*cluster.tables.kinds(), *(cluster.resting_kinds or ())}),
+            "kind": sorted(
+                {*cluster.tables.kinds(), *(cluster.resting_kinds or ())} - {SHADOW_KIND}
+            ),
             "owner": sorted(owners),
         },
         "orders": ORDERS,
     }
+
+
+def _without_drills(processes: list[ProcessView]) -> list[ProcessView]:
+    return [each for each in processes if not (each.process and SHADOW_KIND in each.process.kinds)]
 
 
 def _counts(census: AgentCensus | None) -> dict[LifeStatus, int] | None:
@@ -116,48 +125,24 @@ def incidents(watch: ClusterWatch, here: PageAddress) -> PageData:
     found = [
         each
         for each in tables.incidents()
-        if here.get("status") in ("", "open" if each.open else "resolved")
-        and text in f"{each.failure_id} {each.type} {each.component} {each.description}".casefold()
+        if here.get("status") in ("", _group(each)) and text in _searched(each).casefold()
     ]
     paging = here.paging(len(found))
     return {
         "incidents": paging.of(found),
         "paging": paging,
         "alerts": tables.alerts(),
-        "ending": tables.ending,
     }
 
 
-def incident(watch: ClusterWatch, here: PageAddress, failure_id: str) -> PageData:
-    """An incident and its timeline; without Kafka, what is in memory."""
-    cluster = watch.cluster()
-    found = find(cluster.tables.incidents(), failure_id)
-    entries = timeline(found, ()) if watch.problem else cluster.reads.timeline(found)
-    paging = here.paging(len(entries), _TIMELINE_ROWS)
-    silent = found.failure is not None and found.failure.context.get("last_beat_at")
-    phases = _phases(found, entries, cluster.tables.as_of)
-    return {
-        "incident": found,
-        "ending": cluster.tables.ending,
-        "alert": cluster.tables.alerts().get(found.failure_id),
-        "repairable": found.outcome is not None and found.status not in FINISHED,
-        "beginning": "Last heartbeat" if silent else "First symptom",
-        "rows": paging.of(list(pairwise([entries[0], *entries]))),
-        "paging": paging,
-        "phases": phases,
-        "scale_ms": max([1, *(end for _, _, end in phases)]),
-    }
+def _group(incident: Incident) -> str:
+    if incident.is_of_drill:
+        return "drill"
+    return "open" if incident.open else "resolved"
 
 
-def _phases(found: Incident, entries: list[TimelineEntry], now: int) -> list[tuple[str, int, int]]:
-    """The name of each phase, and its start and end in milliseconds after the first symptom."""
-    start, outcome, escalation = found.first_symptom_at, found.outcome, found.escalation
-    spans = [("Detection", start, found.detected_at)] if found.failure else []
-    if outcome is not None:
-        spans.append(("Recovery", outcome.started_at, outcome.finished_at or now))
-    if escalation is not None:
-        ended = now if found.open else escalation.updated_at
-        spans.append(("Alert", escalation.opened_at, ended))
-    if steps := [each.at for each in entries if each.action == NEXT_STEP]:
-        spans.append(("Until the next step", start, min(steps)))
-    return [(name, max(0, a - start), max(0, a - start, b - start)) for name, a, b in spans]
+def _searched(each: Incident) -> str:
+    """What the list shows of an incident, with its id and type."""
+    drill = f"drill {each.verdict}" if each.verdict else ""
+    shown = f"{heading(each)} · {each.component} {each.description}"
+    return f"{each.failure_id} {each.type} {drill} {shown}"

@@ -15,6 +15,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.config.convert import as_count
+from headwater.console.remedies import alert_remedies, clearing_call, remedies
 from headwater.console.values import differing
 from headwater.console.waits import wait_text
 from headwater.diagnostics.text import (
@@ -135,10 +136,11 @@ def _span(ms: int) -> str:
     return duration(ms) if ms % 1000 else age(ms)
 
 
-def _heading(incident: Incident) -> str:
+def heading(incident: Incident) -> str:
+    """The name of an incident on the pages. A user's report has its subject."""
     name = Alert.of(incident.escalation).name if incident.escalation else "Escalation"
     if incident.type == REPORTED:
-        return "Reported failure"
+        return incident.failure.subject if incident.failure else "Reported failure"
     return _words(incident.type if name == "Escalation" else name)
 
 
@@ -164,6 +166,9 @@ def templates(config: Config, program: Sequence[str]) -> Environment:
         agent_url=agent_url,
         differing=differing,
         headwater=partial(command_line, program),
+        alert_remedies=alert_remedies,
+        clearing_call=clearing_call,
+        remedies=remedies,
         command_of=lambda alert: shell_line([*program, *alert.words]),
     )
     environment.filters.update(
@@ -171,7 +176,7 @@ def templates(config: Config, program: Sequence[str]) -> Environment:
         clipped=clipped,
         counted=counted,
         duration=duration,
-        heading=_heading,
+        heading=heading,
         number=_number,
         points=lambda line: " ".join(f"{point.x},{point.y}" for point in line),
         preview=preview,

@@ -17,7 +17,7 @@ from aiohttp import web
 from headwater import errors
 from headwater.config import Config
 from headwater.config.access import same_secret
-from headwater.console import agent_page, fleet_pages, visitors
+from headwater.console import agent_page, fleet_pages, incident_page, visitors
 from headwater.console.access import TOKEN_VARIABLE, TrustedProxy
 from headwater.console.cluster import ClusterWatch, EmptyCluster, StillConnecting
 from headwater.console.markup import PageAddress, PageData, templates
@@ -54,7 +54,7 @@ _PAGES: dict[tuple[str, bool], Callable[..., PageData]] = {
     ("agents", True): agent_page.agent,
     ("sources", False): fleet_pages.sources,
     ("incidents", False): fleet_pages.incidents,
-    ("incidents", True): fleet_pages.incident,
+    ("incidents", True): incident_page.incident,
 }
 """By the first part of the path, and whether an id follows. Each has a template of its name."""
 _PROBLEMS = (

@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections import Counter
 
 from msgspec.structs import replace
 
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.components import agent_named
-from headwater.fleet.failures.alerts import Alert, condition_name, current_alerts, firing
+from headwater.fleet.failures.alerts import Alert, current_alerts, firing
+from headwater.fleet.failures.drills import (
+    RUNNING,
+    SHADOW_KIND,
+    DrillVerdict,
+    is_of_drill,
+    verdicts_in,
+)
+from headwater.fleet.failures.endings import ENDED
 from headwater.fleet.failures.incidents import INCIDENT_TOPICS, Incident, join_incidents
 from headwater.fleet.metrics import MetricSummary
 from headwater.fleet.processes import HISTORY_S, ProcessView, process_views
-from headwater.fleet.records import FailureType, ProcessRole, RecoveryResult, RouteStatus
+from headwater.fleet.records import ProcessRole, RecoveryResult
+from headwater.fleet.routes.table import DRILLS
 from headwater.fleet.tables import TableUpdate, TopicTables
-from headwater.log.lifecycle.rules import Situation
 
 _ITEMS_KEPT = 50
-_UNRESOLVED = {
-    Situation.EXHAUSTED: "out of attempts",
-    Situation.FAILED: "failed or cancelled",  # a route does not say which
-    Situation.QUARANTINED: "quarantined",
-}
 
 
 class FleetTables(TopicTables):
@@ -35,14 +38,16 @@ class FleetTables(TopicTables):
         super().__init__(on | {"routes": self._take_route})
         self.as_of = wall_ms()
         self.routed: Counter[str] = Counter()
-        """How many agents should run on each node."""
+        """How many agents should run on each node, without a drill's shadows."""
         self._kinds: set[str] = set()
         self._pending: Counter[str] = Counter()
         self._incidents: list[Incident] | None = None
 
     def _take_route(self, update: TableUpdate) -> None:
+        if update.key.startswith(DRILLS):
+            self._incidents = None
         for each, change in ((update.before, -1), (self.routes.get(update.key), 1)):
-            if each is not None:
+            if each is not None and each.kind != SHADOW_KIND:
                 self._kinds.add(each.kind)
                 self.routed[each.node_id] += change * each.needs_node
                 self._pending[each.kind] += change * each.pending
@@ -57,7 +62,8 @@ class FleetTables(TopicTables):
         """All incidents, newest first."""
         with self.lock:
             if self._incidents is None:
-                self._incidents = join_incidents(self.failures, self.outcomes, self.escalations)
+                found = join_incidents(self.failures, self.outcomes, self.escalations)
+                self._incidents = _with_verdicts(found, self.drills())
             return self._incidents
 
     def alerts(self) -> dict[str, Alert]:
@@ -65,27 +71,20 @@ class FleetTables(TopicTables):
         with self.lock:
             return {a.failure_id: a for a in firing(self.escalations.values())}
 
-    def ending(self, incident: Incident) -> str:
-        """The word for a closed incident. One about an agent's steps also closes when they stop
-        for good, so it is "resolved" only if the route shows that the agent runs or has a result.
-        """
-        sort, _, name = incident.component.partition(":")
-        route = self.routes.get(name) if agent_named(incident.component) else None
-        if route is not None and route.situation in _UNRESOLVED:
-            return _UNRESOLVED[route.situation]
-        alert = condition_name(incident.escalation) if incident.escalation else ""
-        is_of_steps = (
-            alert in ("AgentFailing", "AgentPaused") or incident.type == FailureType.TIMEOUT
-        )
-        works = route is not None and route.status in (RouteStatus.RUNNING, RouteStatus.DONE)
-        return "ended" if sort in ("agent", "kind") and is_of_steps and not works else "resolved"
+    def drills(self) -> list[DrillVerdict]:
+        """The running and the recent drills, newest first."""
+        return verdicts_in(self.routes, self.as_of)
+
+    def is_of_drill(self, component: str) -> bool:
+        """Whether a component consists only of a drill's agents or nodes, as far as known now."""
+        return is_of_drill(component, self.routes.get, self.nodes.latest.get)
 
     def unescalated(self) -> list[Alert]:
         """The alerts that routes show, and that no strategy has escalated yet."""
         with self.lock:
             escalations = self.escalations.values()
             alerts = current_alerts(escalations, (), (), self.routes, max_overdue=None)
-        return [each for each in alerts if not each.failure_id]
+        return [a for a in alerts if not (a.failure_id or self.is_of_drill(a.component))]
 
     def processes(self) -> list[ProcessView]:
         """The processes with a recent heartbeat, and silent nodes that agents are routed to."""
@@ -112,3 +111,17 @@ class FleetTables(TopicTables):
         """The last minute of every component, and the recent windows of one."""
         with self.lock:
             return self.metric_windows.latest(self.as_of), self.metric_windows.series(component)
+
+
+def _with_verdicts(incidents: list[Incident], drills: list[DrillVerdict]) -> list[Incident]:
+    """A drill names the failures that it has measured only when it ends."""
+    results = {each: drill.result for drill in drills for each in drill.failure_ids}
+    running_since = [drill.started_at for drill in drills if drill.result == RUNNING]
+    found = []
+    for incident in incidents:
+        verdict = results.get(incident.failure_id, "")
+        if not verdict and incident.is_of_drill:
+            is_running = any(at <= incident.detected_at for at in running_since)
+            verdict = RUNNING if is_running else ENDED
+        found.append(dataclasses.replace(incident, verdict=verdict) if verdict else incident)
+    return found

@@ -11,10 +11,11 @@ from msgspec.structs import replace
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.fleet.clients import FleetProducer
-from headwater.fleet.failures.drills import DrillStanding, standings_in
+from headwater.fleet.failures.drills import INTERRUPTED, DrillStanding, DrillVerdict, standings_in
 from headwater.fleet.routes.table import DRILLS, read_routes
 
 _SPARE_MS = 120_000
+_VERDICTS_KEPT = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,10 +36,15 @@ class StandingWriter:
             if (new := self._scheduled(known, 0)).every_ms != known.every_ms:
                 _write(self.config, self.kind, new)
 
-    def end(self, problem: str, took_ms: int) -> None:
-        """Record the result of a drill; ``problem`` is empty if it has passed."""
-        new = replace(self._scheduled(self._read(), took_ms), problem=problem)
-        _write(self.config, self.kind, new)
+    def end(self, verdict: DrillVerdict, problem: str) -> None:
+        """Record the result of a drill; ``problem`` is empty if it has passed. An interrupted drill
+        has shown nothing, so it neither raises, ends nor postpones an alert.
+        """
+        new = self._read()
+        if verdict.result != INTERRUPTED:
+            new = replace(self._scheduled(new, wall_ms() - verdict.started_at), problem=problem)
+        verdicts = (*new.verdicts, verdict)[-_VERDICTS_KEPT:]
+        _write(self.config, self.kind, replace(new, verdicts=verdicts))
 
     def _read(self) -> DrillStanding:
         return standings_in(read_routes(self.config)).get(self.kind, DrillStanding())

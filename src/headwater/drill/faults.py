@@ -20,6 +20,7 @@ from headwater.drill.model import (
     NODE_FAILURE,
     PARTITION,
     SLOW_NODE,
+    handler_name,
 )
 from headwater.drill.sandbox import DrillSandbox
 from headwater.drill.shadow_agent import FILL, SPOIL, free_disk, request_fault
@@ -317,7 +318,7 @@ class CrashHandler(DrillFault):
 
     def prepare(self, sandbox: DrillSandbox) -> None:
         """Start an instance that will crash, and a target whose failures it handles."""
-        self._name = f"drill-{sandbox.drill_id}-handler"
+        self._name = handler_name(sandbox.drill_id)
         crash = {"HEADWATER_CRASH_AT": "strategy.step_begun"}
         sandbox.spawn(self._name, ["-v", "heal"], **crash)
         sandbox.wait_for(

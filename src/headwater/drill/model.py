@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Self
 
+from headwater.fleet.failures.drills import FAILED, INTERRUPTED, PASSED, DrillVerdict
 from headwater.fleet.records import FailureType
 
 NODE_FAILURE = "node-failure"
@@ -70,7 +71,8 @@ class DrillReport:
     ``layers_ms`` the time that each recovery layer took, in a drill of these. ``sleeping`` counts
     the copied agents that slept, and ``woken_ms`` is the longest time from a message to a sleeping
     shadow's step. ``problems`` has a sentence for each missed target; the drill has ``passed`` if
-    there is none.
+    there is none. A drill that its user has ended is ``interrupted``: it has not passed, and raises
+    no alert.
     """
 
     drill_id: str
@@ -92,11 +94,26 @@ class DrillReport:
     course: tuple[tuple[float, str], ...] = ()
     layers_ms: dict[str, float] = field(default_factory=dict)
     problems: tuple[str, ...] = field(default=())
+    interrupted: bool = False
 
     @property
     def passed(self) -> bool:
         """Whether every target was met."""
         return not self.problems
+
+    @property
+    def verdict(self) -> DrillVerdict:
+        """The report in short."""
+        result = PASSED if self.passed else FAILED
+        return DrillVerdict(
+            kind=self.kind,
+            result=INTERRUPTED if self.interrupted else result,
+            started_at=self.started_at,
+            node_id="" if self.shadow else self.node_id,
+            detected_ms=self.detected_ms,
+            recovered_ms=self.recovered_ms,
+            failure_ids=self.failure_ids,
+        )
 
     def to_json(self) -> dict[str, Any]:
         """The report as a JSON object."""
@@ -115,6 +132,11 @@ class DrillReport:
             return cls(**given)
         except KeyError, TypeError, ValueError:
             return None
+
+
+def handler_name(drill_id: str) -> str:
+    """The name of the instance of the strategies that the drill ``handler-crash`` starts."""
+    return f"drill-{drill_id}-handler"
 
 
 def judge(report: DrillReport) -> tuple[str, ...]:

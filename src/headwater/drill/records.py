@@ -59,6 +59,8 @@ def read_reports(config: Config) -> list[DrillReport]:
 
 def summary(report: DrillReport) -> str:
     """A report in one sentence."""
+    if report.interrupted:
+        return f"drill {report.kind}: interrupted"
     if report.problems:
         return f"drill {report.kind}: missed: {'; '.join(report.problems)}"
     return (

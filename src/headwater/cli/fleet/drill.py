@@ -67,7 +67,8 @@ def drill() -> None:
     With --shadow, the drill runs copies of agents on nodes of its own, and harms nothing else.
     Detectors and strategies must be running. A drill that misses a target or cannot finish exits
     with 1, is recorded as failed, and raises the alert DrillFailed. After Ctrl-C, SIGTERM or
-    SIGHUP, it removes its nodes and copies. Ctrl-C, and ending a --schedule, record no result.
+    SIGHUP, it removes its nodes and copies. After Ctrl-C, or at the end of a --schedule, it is
+    recorded as interrupted, which raises no alert.
     """
 
 
@@ -144,10 +145,9 @@ def _run_drill(
                 else:
                     report = _on_shadows(client, kind, own, count, stop, recorder.begin)
             except DrillStopped:
-                if schedule is not None or signals[0] == signal.SIGINT:
-                    recorder.withdraw()
-                else:
-                    recorder.fail(f"it was ended by {signal.Signals(signals[0]).name}")
+                by_user = schedule is not None or signals[0] == signal.SIGINT
+                name = signal.Signals(signals[0]).name
+                recorder.fail(f"it was ended by {name}", interrupted=by_user)
                 raise
             except Exception as error:
                 if recorder.has_begun or (every and isinstance(error, HeadwaterError)):
@@ -337,7 +337,7 @@ def _print_reports(reports: list[DrillReport]) -> None:
             _duration(each.detected_ms),
             _duration(each.recovered_ms),
             each.lost,
-            "passed" if each.passed else "FAILED",
+            each.verdict.result if each.passed or each.interrupted else "FAILED",
         ]
         for each in reports
     ]

@@ -38,6 +38,7 @@ from headwater.cli.output import (
 from headwater.concurrency.clock import wall_ms
 from headwater.diagnostics.text import suggested
 from headwater.errors import PointNotFound, TopicsReplaced
+from headwater.fleet.failures.endings import RESOLVED
 from headwater.fleet.failures.incidents import FINISHED, Incident, find, read_incidents, timeline
 from headwater.fleet.failures.reports import REPORTED, cleared, shown_type
 from headwater.fleet.records import EscalationStatus, FailureType, RecoveryStatus
@@ -66,6 +67,7 @@ def incident_json(found: Incident) -> dict[str, Any]:
     outcome = record_json(found.outcome, f"{recovery} handled_by") if found.outcome else None
     return {
         **record_json(found, f"{names} cleared status open"),
+        "drill": found.is_of_drill,
         "detected_by": found.failure.detected_by if found.failure else "",
         "context": found.failure.context if found.failure else {},
         "recovery": outcome,
@@ -136,8 +138,12 @@ def _cells(each: Incident) -> dict[str, object]:
         "STATUS": each.stage,
         "ATTEMPTS": 0 if outcome is None else outcome.attempt,
         "STRATEGY": (outcome.strategy if outcome is not None else "") or "-",
-        "WHAT": each.description,
+        "WHAT": _what(each),
     }
+
+
+def _what(found: Incident) -> str:
+    return f"{found.description} (provoked by a drill)" if found.is_of_drill else found.description
 
 
 @click.command()
@@ -197,7 +203,7 @@ def _incident_fields(found: Incident) -> Iterator[tuple[str, object]]:
     yield "failure", found.failure_id
     yield "type", f"{_name(found)}, {found.severity}"
     yield "component", found.component
-    yield "what", found.description
+    yield "what", _what(found)
     yield "began", local_time(found.first_symptom_at)
     yield "status", found.stage + (", no longer detected" if found.cleared else "")
     if (outcome := found.outcome) is not None:
@@ -357,6 +363,7 @@ def _write(
         by=user(config),
         note=reason or escalation.note,
         updated_at=wall_ms(),
+        ending=RESOLVED if status is EscalationStatus.RESOLVED else None,
     )
     sender = FleetProducer(config)
     try:

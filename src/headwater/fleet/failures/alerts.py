@@ -146,12 +146,13 @@ RULES = {
         "verify", severity=Severity.MEDIUM,
     ),
     "AgentFailing": AlertRule(
-        "Its node keeps retrying. Remove the cause of the error, or stop the agent.",
-        "audit --agent={name}", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,
+        "Its node keeps retrying. Read the traceback, and remove the cause of the error.",
+        "history --timeline -- {name}", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,
+        "agents --kind={name} --status=failing",
     ),
     "AgentPaused": AlertRule(
         "Its node has stopped retrying. Remove the cause of the error, then resume the agent.",
-        "resume -- {name}", FailureType.PERFORMANCE_DEGRADATION,
+        "resume -- {name}", FailureType.PERFORMANCE_DEGRADATION, for_kind="resume --kind={name}",
     ),
     "MessageSetAside": AlertRule(
         "The agent may wait for it. Remove the cause of the error, then deliver it again.",
@@ -253,7 +254,9 @@ class Alert:
         """The alert of an escalation."""
         name = condition_name(escalation) or _failure_name(escalation)
         rule = RULES.get(name, RULES["Escalation"])
-        words = _words(rule, escalation)
+        is_shared = escalation.component.startswith("kind:") and "{name}" in rule.command
+        command = rule.for_kind if is_shared else rule.command
+        words = words_for(command, escalation.component, escalation.failure_id)
         return cls(
             name=name,
             failure_id=escalation.failure_id,
@@ -269,12 +272,12 @@ class Alert:
         )
 
 
-def _words(rule: AlertRule, escalation: Escalation) -> tuple[str, ...]:
-    kind, _, name = escalation.component.partition(":")
-    command = rule.for_kind if kind == "kind" and "{name}" in rule.command else rule.command
-    role = role_of(escalation.component)
+def words_for(command: str, component: str, failure_id: str) -> tuple[str, ...]:
+    """The arguments of a rule's command, for one alert."""
+    kind, _, name = component.partition(":")
+    role = role_of(name if kind == "service" else component)
     return tuple(
-        word.format(name=name, id=escalation.failure_id)
+        word.format(name=name, id=failure_id)
         for word in command.replace("{service}", SERVICES.get(role, "") if role else "").split()
         if word != "--" or name.startswith("-")
     )

@@ -9,6 +9,7 @@ from typing import Any
 
 from headwater.config import Config
 from headwater.errors import PointNotFound
+from headwater.fleet.failures.endings import ENDING, ending_of
 from headwater.fleet.failures.reports import is_report, shown_description, shown_type
 from headwater.fleet.records import (
     AuditRecord,
@@ -32,12 +33,14 @@ FINISHED = frozenset({RecoveryStatus.SUCCEEDED, RecoveryStatus.SKIPPED})
 class Incident:
     """A failure with its recovery and escalation. ``failure`` or ``outcome`` may be missing: each
     is read from its own topic, which may have expired. The alert of a condition has neither.
+    ``verdict`` is that of the drill that has caused it, if the reader knows it.
     """
 
     failure_id: str
     failure: FailureEvent | None = None
     outcome: RecoveryResult | None = None
     escalation: Escalation | None = None
+    verdict: str = ""
 
     @property
     def _known(self) -> FailureEvent | RecoveryResult | Escalation:
@@ -134,6 +137,24 @@ class Incident:
         if self.escalation is not None and self.escalation.status is not EscalationStatus.RESOLVED:
             return True
         return self.status != CLEARED and self.status not in FINISHED
+
+    @property
+    def ending(self) -> str:
+        """The word for a closed incident, as recorded when it closed."""
+        if self.escalation is not None and self.escalation.ending:
+            return self.escalation.ending
+        if self.failure is not None and ENDING in self.failure.context:
+            return str(self.failure.context[ENDING])
+        return ending_of(self._known, None)
+
+    @property
+    def is_of_drill(self) -> bool:
+        """Whether it concerns only a drill's own agents or processes, and so harms nothing."""
+        from headwater.fleet.failures.drills import is_marked
+
+        if self.escalation is not None and self.escalation.drill:
+            return True
+        return self.failure is not None and is_marked(self.failure)
 
 
 def read_incidents(config: Config) -> list[Incident]:
