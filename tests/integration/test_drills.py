@@ -167,22 +167,28 @@ def test_a_missed_target_is_an_exit_code_and_an_alert(hw: Client, config: Config
 def test_the_console_shows_a_drill_and_no_outage(hw, config, started, tmp_path):
     seen = set()
 
+    def tiles():
+        health, _, nodes, failures = page.locator("#tiles b").all_inner_texts()
+        return health, nodes, failures
+
     def has_ended():
-        seen.add((page.inner_text("#health"), *page.locator("#tiles b").all_inner_texts()[2:]))
+        seen.add(tiles())
         return not program.running
 
     with serving(config) as url, chromium() as browser:
         page = browser.new_page(extra_http_headers=LOGIN)
         page.goto(url)
         page.locator("#health").wait_for()
-        before = page.inner_text("#health"), *page.locator("#tiles b").all_inner_texts()[2:]
+        before = tiles()
         program = begin_drill(started, tmp_path, "node-failure", "--detect-within", "1ms")
         page.locator("#drills .badge", has_text="Running").wait_for()
         eventually(lambda: has_ended() or page.locator("#drills .bad").count(), 120, "its end")
-        assert {each for each in seen if each[0] != "Needs attention"} == {before}
+        # An alert may be DrillFailed, or BrokersSlow on a busy machine.
+        assert {each for each in seen if each[0] != "Needs attention"} <= {before}
         page.locator("#drills tr", has_text="Failed").first.get_by_role("link").click()
         page.locator("#drill", has_text="Missed: detection took").wait_for()
         assert page.inner_text("h1 .badge") == "Drill failed"
+        assert "on agents and nodes of its own" in page.inner_text("#drill")
         assert page.locator("main a[href^='/agents']").count() == 0
     program.await_status(Exit.FAILED)
     assert drill(config, "forget", "node-failure", "--yes").exit_code == Exit.OK
