@@ -8,6 +8,7 @@ from headwater.console.cluster import ClusterWatch
 from headwater.console.markup import PageAddress, PageData, heading
 from headwater.console.plots import plots_of
 from headwater.console.sources import limit_rows, source_rows
+from headwater.console.tables import FleetTables
 from headwater.fleet.components import SERVICES, source_component
 from headwater.fleet.failures.drills import SHADOW_KIND
 from headwater.fleet.failures.incidents import Incident
@@ -26,20 +27,15 @@ def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
     tables, census = cluster.tables, cluster.census()
     counts = _counts(census)
     processes = _without_drills(tables.processes())
-    found = [each for each in tables.incidents() if not each.is_of_drill]
     latest, series = tables.metrics(component)
-    live, rank = live_by_role(processes), list(Severity).index
+    live = live_by_role(processes)
     nodes = [each for each in processes if each.role is ProcessRole.NODE]
     return {
         "agents": cluster.counts.total() if counts is None else sum(counts.values()),
         "counts": counts,
         "asleep": census.asleep if census else cluster.counts[LifeStage.ASLEEP],
         "unlisted": cluster.uncounted,
-        "open": sorted((i for i in found if i.open), key=lambda i: -rank(Severity(i.severity))),
-        "past": [each for each in found[:100] if not each.open][:3],
-        "alerts": {key: alert for key, alert in tables.alerts().items() if not alert.drill},
-        "drills": tables.drills()[:_DRILLS_SHOWN],
-        "drilled": {each.failure_id for each in tables.incidents() if each.verdict},
+        **_failures(tables),
         "unescalated": tables.unescalated(),
         "nodes": nodes,
         "routed": tables.routed,
@@ -53,6 +49,19 @@ def overview(watch: ClusterWatch, here: PageAddress) -> PageData:
             each.component: each for each in latest if not tables.is_of_drill(each.component)
         },
         "plots": plots_of(series, tables.as_of, fleet=component == FLEET),
+    }
+
+
+def _failures(tables: FleetTables) -> PageData:
+    """The incidents, alerts and drills of the overview."""
+    found = [each for each in tables.incidents() if not each.is_of_drill]
+    rank = list(Severity).index
+    return {
+        "open": sorted((i for i in found if i.open), key=lambda i: -rank(Severity(i.severity))),
+        "past": [each for each in found[:100] if not each.open][:3],
+        "alerts": {key: alert for key, alert in tables.alerts().items() if not alert.drill},
+        "drills": tables.drills()[:_DRILLS_SHOWN],
+        "drilled": {each.failure_id for each in tables.incidents() if each.verdict},
     }
 
 
