@@ -3,12 +3,15 @@
 import os
 import threading
 import time
+import uuid
 from collections import Counter
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 REPLY_AFTER_S = 0.2
+QUOTE_AFTER_S = 2.0
+"""Within a node's grace time, so a drain repeats no call."""
 
 
 def book(entry):
@@ -19,10 +22,19 @@ def find(entry):
     return _request("GET", entry)
 
 
+def quote(entry):
+    """No two quotes are equal. None once the bank gives no more."""
+    return _request("PUT", entry)
+
+
 def _request(method, entry):
     with closing(HTTPConnection(os.environ["BANK"], timeout=60)) as connection:
         connection.request(method, f"/{entry}", headers={"Node": os.environ["HEADWATER_NODE_ID"]})
         return connection.getresponse().read().decode() or None
+
+
+def agent_of(entry):
+    return entry.partition("/")[0]
 
 
 class Bank(ThreadingHTTPServer):
@@ -31,14 +43,23 @@ class Bank(ThreadingHTTPServer):
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Request)
         self.address = f"127.0.0.1:{self.server_port}"
-        self.entries, self.lookups = [], []
+        self.entries, self.lookups, self.quoted = [], [], []
+        self.gives_quotes = True
         self.held = []
         """The node and the entry of each booking whose reply is held."""
+        self.held_quotes = []
+        self.slow_askers = set()
+        """While bookings are held, so are the quotes of these agents."""
         self.may_reply = threading.Event()
         self.may_reply.set()
 
     def accounts(self):
         return Counter(tuple(self.entries))
+
+    def repeated_quotes(self):
+        """By agent, how many of its calls were made before."""
+        repeated = Counter(quoted := tuple(self.quoted)) - Counter(set(quoted))
+        return Counter(agent_of(entry) for entry in repeated.elements())
 
 
 class _Request(BaseHTTPRequestHandler):
@@ -48,18 +69,26 @@ class _Request(BaseHTTPRequestHandler):
             self.server.held.append((self.headers["Node"], self.path[1:]))
             self.server.may_reply.wait(60)
         time.sleep(REPLY_AFTER_S)
-        self._reply()
+        self._reply("booked")
+
+    def do_PUT(self):
+        bank, entry = self.server, self.path[1:]
+        bank.quoted.append(entry)
+        if not bank.may_reply.is_set() and agent_of(entry) in bank.slow_askers:
+            bank.held_quotes.append((self.headers["Node"], entry))
+            bank.may_reply.wait(60)
+        time.sleep(QUOTE_AFTER_S)
+        self._reply(uuid.uuid4().hex if bank.gives_quotes else "")
 
     def do_GET(self):
         self.server.lookups.append(self.path[1:])
-        self._reply()
+        self._reply("booked" if self.path[1:] in self.server.entries else "")
 
-    def _reply(self):
+    def _reply(self, text):
         with suppress(ConnectionError):  # the node was killed
             self.send_response(200)
             self.end_headers()
-            if self.path[1:] in self.server.entries:
-                self.wfile.write(b"booked")
+            self.wfile.write(text.encode())
 
     def log_message(self, *_):
         pass

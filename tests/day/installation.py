@@ -18,11 +18,11 @@ NICE = 10
 """Real brokers do not wait for their clients' processors."""
 NODES = ("node-1", "node-2")
 SERVICES = {  # in the order of an upgrade
+    "retention": ["retain", "--interval", "30s"],
     "compactor-1": ["compact"],
     "compactor-2": ["compact"],
     "strategies": ["heal"],
     "detector": ["detect"],
-    "retention": ["retain", "--interval", "30s"],
     "backup": ["backup", "run"],
     "insights": ["insights"],
 }

@@ -43,8 +43,15 @@ class UsageLog:
         return [Usage(*map(median, zip(*part, strict=True))) for part in parts]
 
     def growing(self):
-        fifths = {name: self.fifths(name) for name in self.samples}
-        return [name for name, each in fifths.items() if not each[-1].is_level_with(each[0])]
+        return [n for n in self.samples if not self.fifths(n)[-1].is_level_with(self._baseline(n))]
+
+    def _baseline(self, name):
+        first, samples = self.fifths(name)[0], self.samples[name]
+        if name != "feed":
+            return first
+        # It closes the producer of each idle partition, so its counts swing by several clients.
+        _, threads, descriptors = map(max, zip(*samples[: len(samples) // 5], strict=True))
+        return Usage(first.rss_mb, threads, descriptors)
 
     def __str__(self):
         lines = [f"{'':12}" + "".join(f"{field:>28}" for field in Usage._fields)]
