@@ -7,9 +7,8 @@ from itertools import batched
 
 from headwater.concurrency.threads import together
 from headwater.config import Config
-from headwater.errors import Conflict, Unavailable
-from headwater.kafka import clients
-from headwater.kafka.errors import mapped
+from headwater.errors import Conflict
+from headwater.kafka.groups.listing import running_groups
 from headwater.kafka.produce.writer import take_over_id
 
 TAKEOVERS_AT_ONCE = 16
@@ -27,17 +26,12 @@ def still_running(evidence: str) -> Conflict:
 
 def check_no_services(config: Config) -> None:
     """Raise :class:`Conflict` if the consumer group of a service has members."""
-    admin, timeout_s = clients.admin(config), config.read_timeout.total_seconds()
-    with mapped("listing consumer groups"):
-        listed = admin.list_consumer_groups(request_timeout=timeout_s).result()
-    if listed.errors:  # a broker that did not answer may coordinate a running service
-        raise Unavailable(f"not all brokers list their groups, try again: {listed.errors[0]}")
     ours = {config.prefix + name for name in _GROUPS}
-    for group in listed.valid:
-        if group.group_id in ours and group.state.name not in ("EMPTY", "DEAD"):
+    for group in running_groups(config):
+        if group in ours:
             raise still_running(
-                f"consumer group {group.group_id} has members (a killed one stays until its "
-                "session times out)"
+                f"consumer group {group} has members (a killed one stays until its session times "
+                "out)"
             )
 
 

@@ -11,11 +11,10 @@ from headwater.errors import Conflict
 from headwater.fleet.nodes import NodeProcess, NodeTable
 from headwater.fleet.records import NodeMode, ProcessRole
 from headwater.fleet.tables import TopicTables
-from headwater.kafka import clients
-from headwater.kafka.groups.feed_lag import read_feeds
+from headwater.kafka.groups.listing import running_groups
 from headwater.kafka.health.broker_clock import check_clock
 from headwater.kafka.produce.writer import take_over_id
-from headwater.kafka.topics.acls import COMPACTOR
+from headwater.kafka.topics.acls import COMPACTOR, feed_group, states_group
 
 _HISTORY_S = 120.0
 _POLL_S = 0.05
@@ -24,13 +23,22 @@ _HARMLESS = (ProcessRole.CLIENT, ProcessRole.INSIGHTS, ProcessRole.NODE)
 
 def check_no_services(config: Config) -> None:
     """Raise :class:`Conflict` if a service runs, which would act on half-written topics."""
-    feeds, _ = read_feeds(clients.admin(config), config)
-    feed = next((f"the feed of {each.topic}" for each in feeds if each.is_running), None)
-    if found := feed or running_process(config, _HARMLESS):
+    if found := _running_stream(config) or running_process(config, _HARMLESS):
         raise Conflict(
             f"{found} runs on {config.prefix}*; stop `headwater up` and all services, and run the "
             "restore again"
         )
+
+
+def _running_stream(config: Config) -> str | None:
+    """A feed or a reader of ``hw.states``. Their heartbeats are those of any client."""
+    feeds, readers = feed_group(config, ""), states_group(config, "")
+    for group in running_groups(config):
+        if group.startswith(feeds):
+            return f"the feed of {group.removeprefix(feeds)}"
+        if group.startswith(readers):
+            return f"a program that reads hw.states in the group {group.removeprefix(readers)!r}"
+    return None
 
 
 def running_process(config: Config, ignored: Container[ProcessRole] = ()) -> str | None:

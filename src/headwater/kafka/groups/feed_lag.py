@@ -1,20 +1,19 @@
-"""The progress of feeds by their consumer groups, which also shows those that have stopped."""
+"""The progress of feeds by their consumer groups, which also shows stopped feeds."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from confluent_kafka import ConsumerGroupState, KafkaError, KafkaException
+from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient
 
 from headwater.config import Config
 from headwater.errors import HeadwaterError
 from headwater.kafka.errors import mapped
 from headwater.kafka.groups.coordinator import committed_offsets
+from headwater.kafka.groups.listing import STOPPED
 from headwater.kafka.offsets import LATEST, list_offsets
 from headwater.kafka.topics.acls import feed_group
-
-_STOPPED = (ConsumerGroupState.EMPTY, ConsumerGroupState.DEAD)
 
 
 class FeedProgress(NamedTuple):
@@ -46,7 +45,7 @@ def read_feeds(admin: AdminClient, config: Config) -> tuple[list[FeedProgress], 
         try:
             if _may_exist(admin, topic, timeout_s):
                 offsets = _offsets(admin, config, group.group_id, timeout_s)
-                feeds.append(FeedProgress(topic, group.state not in _STOPPED, *offsets))
+                feeds.append(FeedProgress(topic, group.state not in STOPPED, *offsets))
         except KafkaException, HeadwaterError:
             is_complete = False
     return feeds, is_complete

@@ -8,10 +8,11 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from headwater import Config, Unavailable
+from headwater.backup.restore import exclusive
 from headwater.kafka import clients
 from headwater.kafka.groups import coordinator
 from headwater.kafka.topics.acls import _group_operations
-from headwater.upgrade.stopped import check_no_services
+from headwater.upgrade import stopped
 
 CONFIG = Config(bootstrap_servers="127.0.0.1:1")
 
@@ -50,10 +51,11 @@ def test_rights_are_asked_for_again_by_a_new_client_until_the_timeout(monkeypatc
         coordinator.describe_group(CONFIG, "g", 0.01)
 
 
-def test_an_upgrade_does_not_take_unlisted_groups_for_empty(monkeypatch):
+@pytest.mark.parametrize("command", [stopped, exclusive], ids=["upgrade", "restore-cluster"])
+def test_a_command_does_not_take_unlisted_groups_for_empty(monkeypatch, command):
     listed = Future()
     listed.set_result(SimpleNamespace(valid=[], errors=[KafkaError(KafkaError._TRANSPORT)]))
     admin = SimpleNamespace(list_consumer_groups=lambda **_: listed)
     monkeypatch.setattr(clients, "admin", lambda _: admin)
     with pytest.raises(Unavailable, match="not all brokers"):
-        check_no_services(CONFIG)
+        command.check_no_services(CONFIG)
