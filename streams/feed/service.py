@@ -161,7 +161,7 @@ class Feed:
         """Why the feed does not write; empty if it does."""
         if (reader := self._reader) is None:
             return STARTING
-        return loop_problem(self._ran_s, joined=reader.membership.member.joined) or reader.problem()
+        return reader.problem() or loop_problem(self._ran_s, joined=reader.membership.member.joined)
 
     def metrics(self) -> Iterator[MetricFamily]:
         """The feed's totals, and the progress of its partitions."""

@@ -18,7 +18,7 @@ deleted, and it is working or on standby:
 - The backup is in its group, and its last pass has not failed.
 - Retention's last two passes have not both failed.
 - The worker of insights reports progress.
-- A feed is in its group, its loop runs, and no partition waits for another attempt.
+- A feed is in its group, its loop runs, and no partition waits for a key or another attempt.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ log = logging.getLogger("headwater.monitoring")
 
 PATHS = ("/metrics", "/healthz", "/readyz")
 STARTING = "it is starting"
+_BLOCKED = "its main loop is blocked"
 _PORTS = 32
 _TEXT = "text/plain; charset=utf-8"
 _EXPOSITION = "text/plain; version=0.0.4; charset=utf-8"
@@ -93,7 +94,7 @@ def loop_problem(ran_s: float | None, *, joined: bool = True) -> str:
     if ran_s is None:
         return STARTING
     if suspended_clock() - ran_s > _LOOP_S:
-        return "its main loop is blocked"
+        return _BLOCKED
     return "" if joined else "it has not joined its consumer group"
 
 
@@ -146,7 +147,10 @@ class Monitor:
         if lost := ", ".join(sorted(guard_of(self._config).missing)):
             return f"the brokers no longer have {lost}"
         cut_off = self.heartbeats is not None and not self.reaches_kafka
-        return self.problem() or ("Kafka does not acknowledge its heartbeats" if cut_off else "")
+        problem = self.problem()
+        if cut_off and problem in ("", _BLOCKED):  # in an outage, a loop waits for Kafka
+            return "Kafka does not acknowledge its heartbeats"
+        return problem
 
     def reported_conditions(self) -> Sequence[Condition] | None:
         """For a heartbeat: the conditions of its work, or else that it has long done none.

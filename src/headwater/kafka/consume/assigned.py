@@ -51,6 +51,11 @@ class AssignedConsumer:
             self.replace()
         return messages
 
+    def missing_key(self) -> str:
+        """Why a partition waits for a key; empty if none does. Any thread may call this."""
+        held = getattr(self.client, "held", {})  # only with encryption
+        return next((reason for _, reason in list(held.values())), "")
+
     def replace(self, anew: Sequence[TopicPartition] = ()) -> None:
         """Continue with a new client; in the topics of ``anew``, at these offsets."""
         old, topics = self.client, {place.topic for place in anew}
