@@ -15,8 +15,7 @@ from headwater.errors import AuthenticationFailed, TopicMismatch, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.consume.reader import ReaderPool
 from headwater.kafka.headers import headers_of
-from headwater.kafka.topics.feeds import ERASURE_LIMIT, feed_spec, unprefixed
-from headwater.kafka.topics.guard import guard_of
+from headwater.kafka.topics.feeds import ERASURE_LIMIT, TOMBSTONE_LIMIT, feed_spec, unprefixed
 from headwater.kafka.topics.identity import id_by_full_name
 from headwater.kafka.topics.settings import Need
 from headwater.kafka.topics.setup import (
@@ -27,6 +26,7 @@ from headwater.kafka.topics.setup import (
     find_unsynced,
     settings_of,
 )
+from headwater.recovery.state_stream.history import history_of
 
 _HISTORY, _FIELDS = "headwater.history", "headwater.fields"
 """The headers of each record: the events from which it derives, and the fields of the rows."""
@@ -39,10 +39,7 @@ class FeedTopic:
     def __init__(self, config: Config, name: str, partitions: int, fields: Sequence[str]) -> None:
         self.name, self.config = name, unprefixed(config)
         self._spec, self._partitions = feed_spec(config, name, partitions), partitions
-        guard = guard_of(config)
-        # A restore makes new events, and a partial rebuild drops some. Versions can fall by both.
-        history = f"{guard.ids.get(config.topic('events'))}.{guard.lossy_rebuilds}"
-        self.headers = {_HISTORY: history.encode(), _FIELDS: ",".join(fields).encode()}
+        self.headers = {_HISTORY: history_of(config).encode(), _FIELDS: ",".join(fields).encode()}
         self._admin = clients.LastingAdmin(self.config)
         # A consumer looks for its group's coordinator, and roles cover only groups with the prefix.
         tuning = clients.UNDECIDED | {"group.id": f"{config.prefix}readers"}
@@ -117,7 +114,7 @@ class FeedTopic:
             )
 
     def _check_settings(self, cluster: ClusterMetadata) -> None:
-        """Correct the settings without which rows would be lost, or erased agents stay."""
+        """Correct the settings without which rows or deletions are lost, or erased agents stay."""
         problems = self._wrong_settings()
         if self.config.disk_sync:
             problems += find_unsynced(self.config, cluster, [self.name], prefers_replicas=True)
@@ -140,6 +137,9 @@ class FeedTopic:
         limit, needed = found.get(ERASURE_LIMIT), wanted.get(ERASURE_LIMIT)
         if limit and needed and int(limit) > int(needed):
             wrong[ERASURE_LIMIT] = Need.SAFEGUARD
+        kept, needed = found.get(TOMBSTONE_LIMIT), wanted.get(TOMBSTONE_LIMIT)
+        if kept and needed and int(kept) < int(needed):
+            wrong[TOMBSTONE_LIMIT] = Need.SAFEGUARD
         return [
             TopicProblem(
                 topic=self.name, setting=key, found=found.get(key), needed=wanted[key], need=need

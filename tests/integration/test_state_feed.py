@@ -171,7 +171,7 @@ def test_an_idle_partition_gets_a_record_also_across_restarts(config):
         assert restart() == restart() == ["a", "!erasure"]
 
 
-def test_an_existing_topic_gets_the_limit_for_erasure(config):
+def test_an_existing_topic_gets_the_limit_for_erasure_and_keeps_its_tombstones(config):
     create_topic(config, cleanup_policy="compact", max_compaction_lag_ms=str(10**10))
     refusal = pytest.raises(TopicMismatch, match=r"max\.compaction\.lag\.ms")
     connect_topics(config)
@@ -181,6 +181,7 @@ def test_an_existing_topic_gets_the_limit_for_erasure(config):
         limit = str(config.erase_step_ms)
         settings = lambda: described_settings(config, "states")  # noqa: E731
         eventually(lambda: settings()["max.compaction.lag.ms"].value == limit, 30, "it is set")
+        assert int(settings()["delete.retention.ms"].value) > 99 * 365 * 86_400_000
 
 
 @pytest.mark.parametrize(
@@ -212,14 +213,16 @@ def test_a_missing_key_is_waited_for_and_makes_no_agent_unprovable(config, tmp_p
     config = config.with_(encryption_key=new_key())
     connect_topics(config)
     behind, ahead = lagging(config, tmp_path / "keys")
-    with feeding(behind):
+    with feeding(behind) as feed:
         rotate_keys(ahead)
         with headwater.connect(ahead) as hw:
             say(hw, "a", 1)
         compact(ahead)
         await_logged(caplog, "waiting for the key")
+        assert "cannot be decrypted" in feed.problem()
         (tmp_path / "keys").write_text(ahead.encryption_key)
         await_row(config, "a", version=1)
+        eventually(lambda: not feed.problem(), 60, "the feed is ready again")
     assert [row["error"] for _, row in feed_records(config)] == [None]
 
 

@@ -1,6 +1,7 @@
 """`hw.states` on a real broker."""
 
 import asyncio
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -8,16 +9,21 @@ import pytest
 
 import headwater
 from headwater import ConfigError, Migrations, Unprovable
-from headwater.errors import SessionClosed, Unavailable, UpgradeFailed
+from headwater.backup.restore.exclusive import check_no_services
+from headwater.errors import Conflict, SessionClosed, TopicMismatch, Unavailable, UpgradeFailed
+from headwater.kafka.topics.restore_mark import write_mark
 from headwater.log.snapshots import integrity
 from headwater.recovery import Recovery
 from headwater.recovery.state_stream import reader
+from headwater.recovery.state_stream.history import history_of
+from headwater.upgrade.topic_set import TopicSet
 from streams.rebuild import job, rebuild
 from streams.snapshots import Timing
 from tests.support.clusters import fresh_config
 from tests.support.damage import erase_partition
 from tests.support.processes import await_logged, eventually
-from tests.support.rebuilding import compact, lose, produce, say
+from tests.support.rebuilding import back_up, compact, lose, produce, prune, say
+from tests.support.restoring import restored
 from tests.support.stage import compacting
 
 pytestmark = pytest.mark.kafka
@@ -134,15 +140,55 @@ def test_a_cancelled_task_leaves_its_item_to_the_next_reader(hw, config):
     assert asyncio.run(main()) == ["a"]
 
 
-def test_an_id_that_another_kind_has_taken_is_a_deletion(hw, config):
+def test_an_id_that_another_kind_has_taken_has_its_deletion(hw, config):
     with compacting(config):
         for name, kind in (("kept", "ours"), ("taken", "ours"), ("foreign", "theirs")):
             hw.start(name, kind=kind)
         assert [name for name, _, _ in drain(hw, kind="ours")] == ["kept", "taken"]
         hw.delete("taken")
         hw.start("taken", kind="theirs")
-        assert drain(hw, kind="ours") == [("taken", 3, None)]
+        assert drain(hw, kind="ours") == [("taken", 2, None)]
         assert drain(hw, kind="theirs") == [("foreign", 1, []), ("taken", 3, [])]
+
+
+def test_a_late_item_has_a_lower_order_at_the_same_version(hw, config):
+    say(hw, "a", 1)
+    items = []
+    for team in "xy":
+        hw.set_labels("a", {"team": team})
+        compact(config)
+        items += hw.states(group="g", timeout=0)
+    late, newest = items
+    assert (late.version, newest.labels) == (newest.version, {"team": "y"})
+    assert late.order < newest.order
+
+
+@pytest.mark.parametrize("how", ["restore", pytest.param("partial", marks=pytest.mark.long)])
+def test_after_a_loss_it_raises_until_it_gets_the_new_history(config, tmp_path, monkeypatch, how):
+    monkeypatch.setattr(job, "LEASE_S", 0.5)
+    with headwater.connect(config) as hw:
+        say(hw, "a", 1)
+        compact(config)
+        back_up(config, tmp_path / "backup")
+        former, items = history_of(config), hw.states(group="g")
+        assert next(items).agent_id == "a"
+        with pytest.raises(Conflict, match=r"hw\.states in the group 'g'"):
+            check_no_services(config)
+    if how == "restore":
+        lose(config, TopicSet(config).existing())
+        restored(config, str(tmp_path / "backup"), doubts_effects=True)
+        write_mark(config, 0)  # as `headwater effects allow` does
+    else:
+        prune(config)
+        lose(config)
+        rebuild(config, partial=True)
+    with headwater.connect(config) as hw, compacting(config):
+        for history in (None, former):
+            with pytest.raises(TopicMismatch, match="Empty any store") as refusal:
+                drain(hw, history=history)
+        named = re.search(r"history='(.+)'", str(refusal.value))[1]
+        say(hw, "b", 1)
+        assert ("b", 1, [1]) in drain(hw, history=named)
 
 
 def test_damage_to_one_agent_is_its_error_and_stops_no_other(hw, config):
@@ -228,6 +274,26 @@ def test_a_group_continues_after_a_rebuild(config, monkeypatch):
     rebuild(config)
     with headwater.connect(config) as hw:
         assert drain(hw) == [("a", 5, [0, 1, 2, 3, 4]), ("b", 1, [1])]
+
+
+@pytest.mark.long
+def test_a_stopped_group_gets_a_deletion_after_retention_and_a_rebuild(
+    config, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(job, "LEASE_S", 0.5)
+    with headwater.connect(config) as hw:
+        say(hw, "a", 1)
+        compact(config)
+        assert drain(hw) == [("a", 1, [1])]
+        hw.delete("a", erase=True)
+        compact(config)
+        back_up(config, tmp_path / "backup")
+        prune(config)
+        assert drain(hw, "other") == [("a", 2, None)]
+    lose(config)
+    rebuild(config.with_(backup=str(tmp_path / "backup")))
+    with headwater.connect(config) as hw:
+        assert drain(hw) == [("a", 2, None)]
 
 
 @pytest.mark.long

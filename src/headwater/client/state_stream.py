@@ -18,6 +18,7 @@ from headwater.errors import ConfigError, HeadwaterError, RetryableError, Unavai
 from headwater.kafka.topics.acls import states_group
 from headwater.lifecycle.arguments import optional_timeout
 from headwater.recovery import Recovered, Recovery
+from headwater.recovery.state_stream.history import check_history
 from headwater.recovery.state_stream.items import StateItem
 from headwater.state.runtime.lifecycle import KindLike, former_names, kind_name
 
@@ -40,10 +41,11 @@ class StatesRequest:
     group: str
     kinds: frozenset[str]
     timeout_s: float
+    history: str | None
 
     @classmethod
     def of(
-        cls, group: object, kind: KindLike | None, timeout: DurationLike | None
+        cls, group: object, kind: KindLike | None, timeout: DurationLike | None, history: str | None
     ) -> StatesRequest:
         """Raises :class:`ConfigError`."""
         if not isinstance(group, str) or not re.fullmatch(r"[A-Za-z0-9._-]{1,200}", group):
@@ -57,7 +59,7 @@ class StatesRequest:
             kinds = frozenset({kind_name(kind), *former_names(kind)})
         patience = optional_timeout(timeout)
         timeout_s = math.inf if patience is None else patience.total_seconds()
-        return cls(group=group, kinds=kinds, timeout_s=timeout_s)
+        return cls(group=group, kinds=kinds, timeout_s=timeout_s, history=history)
 
 
 class StateStreams:
@@ -111,6 +113,7 @@ def group_items(recovery: Recovery, request: StatesRequest, check: Callable[[], 
     group = states_group(recovery.config, request.group)
     from headwater.recovery.state_stream.reader import StateReader
 
+    check_history(recovery.config, request.history)
     with closing(StateReader(recovery, group, kinds=request.kinds)) as reader:
         timeout = _Timeout(recovery, reader, request.timeout_s)
         while True:

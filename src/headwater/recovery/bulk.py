@@ -139,7 +139,7 @@ def lives_in_tail(
     until = recovery.tail_end(partition, position, end)
     events, _, _ = recovery.read_tail(partition, None, position, until)
     tails = _by_key(events)
-    keys = {key for key in tails if _is_agent_key(key)}
+    keys = {key for key in tails if is_agent_key(key)}
     if not keys:
         return
     index = recovery.known_index(partition, keys, position, lives=True)
@@ -153,7 +153,8 @@ def lives_in_tail(
         yield IndexEntry(head, entry.snapshot_hash, entry.snapshots), life
 
 
-def _is_agent_key(key: bytes) -> bool:
+def is_agent_key(key: bytes) -> bool:
+    """Whether a key of ``events`` or ``index`` is the id of an agent."""
     return bool(key) and not key.startswith(b"!") and not is_inbox(key)
 
 

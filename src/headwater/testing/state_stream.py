@@ -43,7 +43,8 @@ def _next_item(
         return None
     found = fleet.recovery.recover_or_empty(keys[0].decode())
     with fleet.cluster.lock:
-        item = item_for(found.head, fleet.cluster.lives.get(keys[0]), request.kinds)
+        life, position = fleet.cluster.lives.get(keys[0]), len(fleet.cluster.records)
+        item = item_for(found.head, life, position, request.kinds)
         if item is None or not cursor.is_news(item):
             cursor.skip(keys[0])
             return None

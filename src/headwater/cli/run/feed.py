@@ -21,7 +21,7 @@ from headwater.errors import ConfigError
 @click.option(
     "--plaintext",
     is_flag=True,
-    help="With encryption: write the rows unencrypted, as they must be.",
+    help="With encryption: write the rows unencrypted.",
 )
 @click.option("--schema", is_flag=True, help="Print the JSON Schema of a row, and exit.")
 def feed(to: str | None, fields: tuple[str, ...], plaintext: bool, schema: bool) -> None:

@@ -9,7 +9,8 @@ from headwater.errors import ConfigError
 from headwater.kafka.topics.specs import ALL, FLEET, KEYS, SNAPSHOTS, TopicSpec
 
 ERASURE_LIMIT = "max.compaction.lag.ms"
-_WEEK_MS = 7 * 86_400_000
+TOMBSTONE_LIMIT = "delete.retention.ms"
+_CENTURY_MS = 36_500 * 86_400_000
 
 
 def default_feed(config: Config) -> str:
@@ -31,8 +32,8 @@ def feed_spec(config: Config, topic: str, partitions: int | None = None) -> Topi
     if topic in {config.topic(spec.name) for spec in (*ALL, *FLEET, KEYS)}:
         raise ConfigError(f"{topic} is one of Headwater's own topics; choose another for the feed")
     settings = SNAPSHOTS.settings | {
-        # A consumer that is stopped for longer misses deletions.
-        "delete.retention.ms": str(_WEEK_MS),
+        # A stopped consumer would miss an expired tombstone. The index keeps deleted ids, too.
+        TOMBSTONE_LIMIT: str(_CENTURY_MS),
         "min.compaction.lag.ms": "0",
         ERASURE_LIMIT: str(config.erase_step_ms),
     }

@@ -18,8 +18,17 @@ _HEADER = "headwater.restored"
 
 def mark_in(records: Iterable[Message]) -> int:
     """The time in ms of the restore that these records of the layout name; 0 without a mark."""
+    return next(reversed(_marks_in(records)), 0)
+
+
+def was_restored(records: Iterable[Message]) -> bool:
+    """Whether these records of the layout have a mark, even one that was removed later."""
+    return any(_marks_in(records))
+
+
+def _marks_in(records: Iterable[Message]) -> list[int]:
     found: list[Any] = [dict(each.headers() or ()).get(_HEADER) for each in records]
-    return int(next(filter(None, reversed(found)), 0))
+    return [int(value) for value in found if value]
 
 
 def write_mark(config: Config, restored_at: int) -> None:

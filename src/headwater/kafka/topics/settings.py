@@ -52,7 +52,7 @@ _RISKS = {
     "min.insync.replicas": (Need.SAFEGUARD, "one broker's crash can lose acknowledged records"),
     "retention.bytes": (Need.SAFEGUARD, "the oldest records are deleted at that size"),
     "max.message.bytes": (Need.SAFEGUARD, "large records are refused"),
-    "delete.retention.ms": (Need.SAFEGUARD, "a backup can miss deletions"),
+    "delete.retention.ms": (Need.SAFEGUARD, "a backup or a consumer can miss deletions"),
     "message.timestamp.type": (Need.SAFEGUARD, "a wrong clock goes unnoticed, and can delete data"),
     "min.compaction.lag.ms": (Need.MARGIN, "records can be compacted while they are being read"),
 }

@@ -279,6 +279,8 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     """The names of the agent's stored wait; None if they must be read from its state. If a
     compactor before 0.10.0 wrote the entry, they can be outdated until the compactor reviews it.
     """
+    former_kinds: tuple[str, ...] = ()
+    """The other kinds that this life has had. Compactors before 0.13.0 do not record them."""
 
     @property
     def has_status(self) -> bool:
@@ -485,6 +487,8 @@ def _may_set_status(life: LifeEntry, note: StatusNote, head: Head, incarnation: 
 
 
 def _with_status(life: LifeEntry, note: StatusNote) -> LifeEntry:
+    if life.kind not in ("", note.kind, *life.former_kinds):
+        life = replace(life, former_kinds=(*life.former_kinds, life.kind))
     life = replace(
         life.awake(),
         kind=note.kind,

@@ -6,6 +6,7 @@ present entry, so a reader that is far behind never delivers an outdated or eras
 
 - `items` says what is delivered for an agent.
 - `cursor` records which agents of a partition are due, and how far all are done.
+- `history` detects a restore or a partial rebuild, which make derived stores wrong.
 - `known_states` keeps the last states of busy agents.
 - `reader` joins the consumer group, and reads the states.
 """

@@ -6,7 +6,7 @@ from itertools import chain, islice
 from typing import NamedTuple
 
 from headwater.log.lifecycle.entry import LIFE_KEY, life_in
-from headwater.log.messages.inboxes import is_inbox
+from headwater.recovery.bulk import is_agent_key
 from headwater.recovery.state_stream.items import StateItem, lifecycle_of
 from headwater.state.ids import is_built_in
 
@@ -54,7 +54,7 @@ class IndexCursor:
         """Take in the next record."""
         self.end = offset + 1
         agent = key.removeprefix(LIFE_KEY)
-        if not agent or agent.startswith(b"!") or is_inbox(agent):
+        if not is_agent_key(agent):
             return
         agent_id = agent.decode(errors="replace")
         if not is_built_in(agent_id):

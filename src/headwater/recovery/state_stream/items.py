@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from headwater.errors import HeadwaterError, Unprovable
@@ -32,7 +32,8 @@ class StateItem:
 
     ``version`` never falls for an id, also across deletions and restores. A change of ``lifecycle``
     or ``labels`` keeps the version. ``kind`` is None unless nodes run the agent. ``updated_at`` is
-    in ms since 1970, by the writer's clock. ``recovered`` has the proof of the state.
+    in ms since 1970, by the writer's clock. ``recovered`` has the proof of the state. ``position``
+    is the offset in the agent's partition of ``events`` up to which the item is current.
 
     If the state cannot be proved or upgraded, ``error`` says why, and ``state`` raises that error.
     If not even the agent's version can be read, ``version`` is -1.
@@ -45,8 +46,16 @@ class StateItem:
     kind: str | None = None
     lifecycle: LifecycleName | None = None
     labels: dict[str, str] = field(default_factory=dict)
+    position: int = 0
     error: HeadwaterError | None = None
     recovered: Recovered | None = field(default=None, repr=False, compare=False)
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """``version`` and ``position``. Of two items of an id, the one with the lower order is
+        outdated, even if only its labels or its lifecycle are.
+        """
+        return self.version, self.position
 
     @property
     def state(self) -> AgentState | None:
@@ -61,31 +70,30 @@ def needs_state(item: StateItem) -> bool:
     return not item.deleted and item.error is None
 
 
-def item_for(head: Head, life: LifeEntry, kinds: Collection[str]) -> StateItem | None:
+def item_for(
+    head: Head, life: LifeEntry, position: int, kinds: Collection[str]
+) -> StateItem | None:
     """An agent's item without its state; None if a reader of ``kinds`` (empty: all) gets none."""
     if not head.sequence:  # an id that only has labels
         return None
-    agent_id, version, at = head.agent_id, head.version, head.updated_at
-    if head.deleted:
-        return StateItem(agent_id=agent_id, version=version, updated_at=at, deleted=True)
-    if life.damage == LifeDamage.FOUND and not life.kind:  # its repair writes the entry again
-        error = Unprovable(f"agent {agent_id!r}: the index entry of its lifecycle is damaged")
-        return StateItem(agent_id=agent_id, version=version, updated_at=at, error=error)
-    if kinds and life.kind not in kinds:
-        # A reader may have missed the deletion before this life. Without a start, nothing fixes
-        # the agent's kind.
-        may_have_matched = life.born_version > 0 or (life.kind and not life.has_start)
-        if not may_have_matched:
-            return None
-        return StateItem(agent_id=agent_id, version=version, updated_at=at, deleted=True)
-    return StateItem(
-        agent_id=agent_id,
-        version=version,
-        updated_at=at,
-        kind=life.kind or None,
-        lifecycle=lifecycle_of(life),
-        labels=dict(life.labels),
+    item = StateItem(
+        agent_id=head.agent_id, version=head.version, updated_at=head.updated_at, position=position
     )
+    if head.deleted:
+        return replace(item, deleted=True)
+    if life.damage == LifeDamage.FOUND and not life.kind:  # its repair writes the entry again
+        error = Unprovable(f"agent {head.agent_id!r}: the index entry of its lifecycle is damaged")
+        return replace(item, error=error)
+    if not kinds or life.kind in kinds:
+        labels = dict(life.labels)
+        return replace(item, kind=life.kind or None, lifecycle=lifecycle_of(life), labels=labels)
+    if any(kind in kinds for kind in life.former_kinds):
+        return replace(item, deleted=True, kind=life.kind)
+    if life.born_version:
+        # The reader may have missed the deletion before this life. Its own version orders it after
+        # the former agent, and before the present one.
+        return replace(item, deleted=True, version=life.born_version, updated_at=0)
+    return None
 
 
 def lifecycle_of(life: LifeEntry) -> LifecycleName:

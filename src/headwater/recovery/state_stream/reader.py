@@ -123,6 +123,8 @@ class StateReader:
 
     def problem(self) -> str:
         """Why a partition makes no progress; empty if all do. Any thread may call this."""
+        if reason := self._consumer.missing_key():
+            return reason
         for each in list(self._followed.values()):
             if each.problem and (each.cursor.waiting or time.monotonic() < each.retry_s):
                 return each.problem
@@ -276,7 +278,7 @@ class StateReader:
             return None, StateItem(agent_id=key.decode(), version=UNKNOWN_VERSION, error=error)
         if entry is None:
             return None, None
-        return entry, item_for(entry.head, index.life(key), self._kinds)
+        return entry, item_for(entry.head, index.life(key), index.next_offset, self._kinds)
 
     def _take(self, message: Message) -> None:
         number, error = message.partition() or 0, message.error()

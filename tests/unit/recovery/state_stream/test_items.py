@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from headwater.log.fold import genesis
-from headwater.log.lifecycle.entry import LOST_LIFE, LifeEntry
+from headwater.log.lifecycle.entry import LOST_LIFE, LifeEntry, LifeNote, StatusNote, after_note
 from headwater.recovery.state_stream.items import item_for
 
 HEAD = replace(genesis("a"), sequence=9, version=7)
@@ -26,18 +26,33 @@ STARTED = LifeEntry(kind="k", status="RUNNING", has_start=True)
     ],
 )
 def test_lifecycles(fields, lifecycle):
-    assert item_for(HEAD, replace(STARTED, **fields), ()).lifecycle == lifecycle
+    assert item_for(HEAD, replace(STARTED, **fields), 20, ()).lifecycle == lifecycle
 
 
 def test_a_damaged_life_is_an_error_and_never_a_deletion():
-    item = item_for(HEAD, LOST_LIFE, {"k"})
+    item = item_for(HEAD, LOST_LIFE, 20, {"k"})
     assert (item.version, item.deleted) == (7, False)
     assert "damaged" in str(item.error)
 
 
-def test_another_kind_is_a_deletion_only_if_the_id_may_have_had_this_one():
-    assert item_for(HEAD, STARTED, {"other"}) is None
-    assert item_for(HEAD, LifeEntry(), {"other"}) is None
-    for fields in ({"born_version": 3}, {"has_start": False}):
-        item = item_for(HEAD, replace(STARTED, **fields), {"other"})
-        assert (item.version, item.deleted, item.state) == (7, True, None)
+def test_an_agent_that_never_had_the_kind_has_no_item():
+    for life in (STARTED, replace(STARTED, has_start=False), LifeEntry()):
+        assert item_for(HEAD, life, 20, {"other"}) is None
+
+
+def test_an_earlier_deletion_of_an_id_is_older_than_its_present_agent():
+    life = replace(STARTED, born_version=3)
+    deletion = item_for(HEAD, life, 30, {"other"})
+    assert (deletion.version, deletion.deleted, deletion.state) == (3, True, None)
+    assert deletion.order < item_for(HEAD, life, 20, {"k"}).order
+
+
+def test_an_agent_that_changes_its_kind_leaves_only_the_former_one():
+    life = LifeEntry()
+    for kind in ("first", "second", "second"):
+        note = LifeNote(at=1, status=StatusNote(kind=kind, status="RUNNING", epoch=1))
+        life = after_note(life, note, HEAD, b"")
+    left = item_for(HEAD, life, 20, {"first"})
+    assert (left.version, left.deleted, left.kind) == (7, True, "second")
+    assert not item_for(HEAD, life, 20, {"second"}).deleted
+    assert item_for(HEAD, life, 20, {"third"}) is None
