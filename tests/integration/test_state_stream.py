@@ -170,6 +170,8 @@ def test_after_a_loss_it_raises_until_it_gets_the_new_history(config, tmp_path, 
         say(hw, "a", 1)
         compact(config)
         back_up(config, tmp_path / "backup")
+        say(hw, "a", "lost")
+        compact(config)
         former, items = history_of(config), hw.states(group="g")
         assert next(items).agent_id == "a"
         with pytest.raises(Conflict, match=r"hw\.states in the group 'g'"):
