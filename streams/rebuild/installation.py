@@ -18,9 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import batched
-from typing import Any
 
-from confluent_kafka import Message
 from msgspec.structs import replace
 
 from headwater.backup.pin import BACKUP_KEY, BackupPin, encode_pin
@@ -52,7 +50,7 @@ from headwater.kafka.topics.positions import (
     last_position,
     next_offset_in,
 )
-from headwater.kafka.topics.restore_mark import mark_in
+from headwater.kafka.topics.restore_mark import mark_headers
 from headwater.log.messages.dead_letters import DeadLetter, decode_letter
 from headwater.log.messages.source_progress import progress_id
 from headwater.log.skips import encode_skip
@@ -275,7 +273,7 @@ class Installation:
             encode_layout(self.partitions, max(self.identities)),
             recorded_format(layout) or OLDEST_FORMAT,  # an upgrade takes no lock
             *([] if key is None else [encryption_headers(key)]),
-            *_restore_marks(layout),
+            *mark_headers(layout),
             binding.binding_headers(here.rebuilding() if is_rebuilding else here),
         )
 
@@ -289,15 +287,6 @@ class Installation:
 
         ranges = [(0, part.snapshots.end) for part in staged]
         there.fill("snapshots", ranges, records())
-
-
-def _restore_marks(layout: Sequence[Message]) -> list[Any]:
-    """The headers of the records that have set or removed the mark of a restore."""
-    marks: list[Message] = []
-    for record in layout:
-        if mark_in([*marks, record]) != mark_in(marks):
-            marks.append(record)
-    return [each.headers() for each in marks]
 
 
 def paced_check(lock: UpgradeLock) -> Callable[[], None]:

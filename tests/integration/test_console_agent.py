@@ -171,7 +171,7 @@ def visit(page, url, agent_id, box, text):
 
 
 def test_a_question_shows_its_answers_and_why_others_did_not_count(hw, config, url, page):
-    hw.start("order", kind=order)
+    hw.send("order", True, topic="approval", start=order)
     page.set_viewport_size(PHONE)
     visit(page, url, "order", "#wait", "Ship it?")
     assert page.locator("#wait dd").all_inner_texts() == ["bool", "false"]
@@ -182,10 +182,9 @@ def test_a_question_shows_its_answers_and_why_others_did_not_count(hw, config, u
 
     hw.send("order", True)
     sees(page, "#passed-over", "did not end this wait, because it has no topic")
-    hw.send("order", "yes please", topic="approval")
-    sees(page, "#refusal", "the answer must be a bool")
+    sees(page, "#refusal", "sent before the question")
     page.get_by_role("link", name="Timeline").click()
-    sees(page, ".activities li.warn", re.compile("Refused message.*must be a bool", re.DOTALL))
+    sees(page, ".activities li.warn", re.compile("Refused message.*before the question", re.DOTALL))
     page.get_by_role("link", name="Effects").click()
     sees(page, "#tab-effects", "4900")
     assert page.locator("#tab-effects .name").all_inner_texts() == ["charge"]
@@ -234,7 +233,7 @@ def test_a_graph_shows_its_question_with_its_type(hw, config, url, page):
         hw.start("form", kind=Form, task={"messages": []})
         visit(page, url, "form", "#wait", "How old?")
         assert "a number" in page.inner_text("#wait dd")
-        hw.send("form", [])
+        hw.send("form", 7.5)  # `send` itself refuses what is no number
         sees(page, "#refusal", "integer")
         sees(page, "#wait", "How old?")
         run(config, *commands(page, "#wait"), ANSWER="7")

@@ -1,6 +1,7 @@
 """What the console says about a question, and about the answers that were refused."""
 
 import threading
+from dataclasses import dataclass
 from enum import Enum
 
 import pytest
@@ -40,17 +41,26 @@ def test_a_question_has_its_type_its_choices_and_its_default(options, expected):
     assert (question.type, question.choices, question.asked.default) == expected
 
 
+@dataclass
+class Order:
+    count: int
+
+    def __post_init__(self):  # only the agent can check this, so `send` accepts any count
+        if self.count < 1:
+            raise ValueError("order at least one")
+
+
 def test_the_timeline_has_the_reason_for_each_refused_answer():
     @headwater.function
     def asking(ctx):
-        return ctx.ask("count", answer_type=int)
+        return ctx.ask("count", answer_type=Order)
 
     with Harness(asking) as harness:
         harness.start("a", kind=asking)
         for _ in range(5):
-            harness.send("a", "many", topic="count")
-        assert shown(harness)["refusal"].startswith("the answer must be a int")
-        harness.send("a", 5, topic="count")
+            harness.send("a", {"count": 0}, topic="count")
+        assert "order at least one" in shown(harness)["refusal"]
+        harness.send("a", {"count": 5}, topic="count")
         messages = [each for each in harness.timeline("a") if each.kind == "message"]
     assert [each.title for each in messages] == ["refused message"] * 5 + ["message"]
 

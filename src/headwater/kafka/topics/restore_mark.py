@@ -1,4 +1,4 @@
-"""The mark in ``layout`` that a cluster was restored from a backup, which lacks the newest effects.
+"""The mark in ``layout`` that a restore or a partial rebuild may have lost the newest effects.
 
 While it is set, agents treat their new effects as unknown. The last record with the header counts.
 """
@@ -24,6 +24,15 @@ def mark_in(records: Iterable[Message]) -> int:
 def was_restored(records: Iterable[Message]) -> bool:
     """Whether these records of the layout have a mark, even one that was removed later."""
     return any(_marks_in(records))
+
+
+def mark_headers(records: Iterable[Message]) -> list[Any]:
+    """The headers of the records that have set or removed the mark."""
+    changes: list[Message] = []
+    for record in records:
+        if mark_in([*changes, record]) != mark_in(changes):
+            changes.append(record)
+    return [each.headers() for each in changes]
 
 
 def _marks_in(records: Iterable[Message]) -> list[int]:
