@@ -53,7 +53,7 @@ class Order:
 def test_the_timeline_has_the_reason_for_each_refused_answer():
     @headwater.function
     def asking(ctx):
-        return ctx.ask("count", answer_type=Order)
+        return ctx.ask("count", answer_type=Order).count
 
     with Harness(asking) as harness:
         harness.start("a", kind=asking)
