@@ -100,7 +100,10 @@ def start(
     kept = task is not None or bool(labels)
     is_placed = bool(node_id or force)
     if kept and is_placed:
-        raise click.UsageError("--task and --label cannot be combined with --node or --force")
+        raise click.UsageError(
+            "--task and --label cannot be combined with --node or --force; start the agent on any "
+            "node, and then move it with `headwater migrate`"
+        )
     task = parse_task(task, options.pop("tagged"))
     try:
         config = fleet_config()

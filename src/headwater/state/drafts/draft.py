@@ -10,7 +10,7 @@ whole change.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar, overload
+from typing import Any, Never, Protocol, TypeVar, overload
 
 import msgspec
 
@@ -759,6 +759,9 @@ class StateView(Proxy):
     def _stored(self) -> Any:
         recorder = self._recorder
         return recorder.current(recorder.whole(recorder.document))
+
+    def __setitem__(self, key: Never, value: object) -> Never:
+        raise TypeError(f"a state is not a dict; keep your own values in state.data[{key!r}]")
 
     def __repr__(self) -> str:
         fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in FIELDS)
