@@ -287,7 +287,7 @@ def drill_renewal(t, bug):
         targets=default_targets("layers", 1),
     )  # fmt: skip
     recorder = recording.DrillRecorder(Mock(), report, "", "")
-    t.stack.callback(recorder.withdraw)
+    t.stack.callback(recorder._renewals.stop, None)
     recorder.begin(report)
     bug.await_restart()
 

@@ -38,6 +38,7 @@ from headwater.backup.restore.cluster import plan_restore, restore
 from headwater.concurrency.clock import wall_ms
 from headwater.drill.alert_state import StandingWriter
 from headwater.fleet.commands import CommandClient
+from headwater.fleet.failures.drills import PASSED, DrillVerdict
 from headwater.fleet.records import CommandKind
 from headwater.kafka import clients
 from headwater.node.hosted import kind_of
@@ -169,7 +170,8 @@ class EveryFeature(World):
         hw.restore("deleted", 1)
         hw.restore("payment", 1)
         hw.delete("erased", erase=True)
-        StandingWriter(config=hw.config, kind="layers", recover_ms=1, every=None).end("", 1)
+        writer = StandingWriter(config=hw.config, kind="layers", recover_ms=1, every=None)
+        writer.end(DrillVerdict(kind="layers", result=PASSED, started_at=1), "")
 
     def _sources(self, hw):
         for key, value in (
