@@ -37,7 +37,6 @@ from headwater.recovery.fallbacks import (
 from ..detectors.audit import derived
 from .actions.agent_steps import (
     keep_stopped,
-    kind_of,
     live_route,
     replica_nodes,
     send_command,
@@ -52,6 +51,7 @@ from .strategy import StrategyResult
 LOST = "lost"
 """In the context of a drill's failure: the layers that it treats as lost."""
 _CLAIM_TIMEOUT = timedelta(seconds=20)
+_STOP_REASON = "a repair has discarded versions"
 _REMEDIES = {
     derived.CHECKPOINTS: "make a new checkpoint, and delete this one",
     derived.BACKUP: "`headwater backup verify` lists the agents that this affects",
@@ -103,7 +103,7 @@ class StateCorruptionStrategy:
         if restored["lost"]:
             context.note("state.lost", f"WARNING: {restored['message']}", agent_id=agent)
         if _may_have_discarded(context):
-            item = keep_stopped(context, agent, "a repair has discarded versions")
+            item = keep_stopped(context, agent, _STOP_REASON)
         else:
             item = start(context, agent, origin)
         context.measure(version=restored["version"], versions_lost=restored["lost"])
@@ -205,22 +205,28 @@ def _repair(context: RecoveryContext, agent: str) -> dict[str, Any]:
     # This comes before the repair. An instance that continues after a crash would find an agent
     # that looks intact, and so would report no loss.
     context.require_acknowledgement(
-        f"a repair of {agent} was interrupted, and may have discarded state; see "
-        f"{suggested('history', agent)} and `headwater dead-letters`{_how_to_start(context, agent)}"
+        f"a repair of {agent} was interrupted, and may have discarded state, so the agent is not "
+        f"started again; see {suggested('history', agent)} and `headwater dead-letters`"
     )
-    repaired = context.client.repair(
-        agent, reason=f"failure {context.failure.failure_id}", timeout=_CLAIM_TIMEOUT
+    lifecycle = lifecycle_of(context.client)
+    repaired = lifecycle.repairer.repair(
+        agent,
+        dry_run=False,
+        reason=f"failure {context.failure.failure_id}",
+        timeout=_CLAIM_TIMEOUT,
+        # A stop afterwards could come too late, since the repair wakes a sleeping agent.
+        before_loss=partial(lifecycle.lives.stop_owned, reason=_STOP_REASON),
     )
     record = _report_repair(context, repaired)
     # Replace the provisional message, or withdraw it if nothing was lost.
-    notice = record["message"] + _how_to_start(context, agent)
-    context.require_acknowledgement(notice if record["lost"] else "")
+    notice = record["message"] + _how_to_start(context, agent) if record["lost"] else ""
+    context.require_acknowledgement(notice)
     return record
 
 
 def _how_to_start(context: RecoveryContext, agent: str) -> str:
-    """A further sentence about a loss; empty unless nodes run the agent."""
-    if not kind_of(context, agent):
+    """A further sentence about a loss; empty for an agent that has finished, or is not hosted."""
+    if context.client.status(agent) != "stopped":
         return ""
     command = suggested("start", agent)
     return f". It stays stopped: check which calls it would repeat, and then run {command}"

@@ -373,7 +373,11 @@ def states_that_nothing_proves(hw):
     for name in STAGES:
         escalated(f"{name} has no recoverable state")
     Booth.is_open = True
-    for name in ("asleep", "timed", "queued"):
+    sim.sleep(DUE_S)
+    assert [steps.count(name) for name in STAGES] == [1, 1, 0, 1, 1]
+    for name, kind in {"asleep": Desk, "timed": Desk, "queued": Booth}.items():
+        assert hw.status(name) == "stopped"
+        hw.start(name, kind=kind)  # a person has checked what it would repeat
         assert hw.result(name, timeout=90) == name
     assert steps.count("finished") == steps.count("stopped") == 1
     start("detector")

@@ -533,7 +533,7 @@ class _FamilyDeletion(ExitStack):
             self.enter_context(releasing(session))
             if stops and (yield from self._may_run(session)):
                 yield from apart()
-                self._lives._stop_owned(session, why)
+                self._lives.stop_owned(session, why)
             return session
         if stops:
             session = self._lives.seize(found.agent_id, timeout_s, why, found.version)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -124,8 +124,18 @@ class Repairer:
         self._recovery = context.recovery
         self._derivations = Derivations()
 
-    def repair(self, agent_id: str, *, dry_run: bool, reason: str, timeout: timedelta) -> Repaired:
-        """See ``Client.repair``."""
+    def repair(
+        self,
+        agent_id: str,
+        *,
+        dry_run: bool,
+        reason: str,
+        timeout: timedelta,
+        before_loss: Callable[[Session], None] = lambda session: None,
+    ) -> Repaired:
+        """See ``Client.repair``. If versions will be lost, ``before_loss`` is called under the
+        repair's claim.
+        """
         agent_id = check_agent_id(agent_id)
         if intact := self._intact(agent_id):
             return intact
@@ -146,6 +156,8 @@ class Repairer:
                 return intact
             document, repaired, left = self._prepared(claimed, owes_reports=True)
             self._set_aside(agent_id, left, repaired, reason)
+            if repaired.version < repaired.head:
+                before_loss(session)
             session._put_repaired(document)
             try_owed_reports(self._context, agent_id, document, session.version)
         return repaired

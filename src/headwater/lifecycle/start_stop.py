@@ -594,13 +594,13 @@ class AgentLives:
                 context.claimer.ask_for_release(agent_id, route.node_id, route.epoch)
             raise
         try:
-            self._stop_owned(session, reason)
+            self.stop_owned(session, reason)
         except BaseException:
             session.release_soon()
             raise
         return session
 
-    def _stop_owned(self, session: Session, reason: str) -> None:
+    def stop_owned(self, session: Session, reason: str) -> None:
         """Write the route that keeps nodes from claiming an agent which ``session`` owns: STOPPED,
         or DONE if it has an outcome. Writes none for an agent without a kind, or one that is halted
         already.
