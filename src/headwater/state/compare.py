@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 
 from headwater.errors import PathItem, format_path
 from headwater.state.change_summary import Changes, describe
-from headwater.state.diff import changed_members, diff, diff_values
+from headwater.state.diff import diff, diff_values
 from headwater.state.model import FIELDS, Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
 from headwater.state.runtime.entries import is_reserved
@@ -23,8 +23,7 @@ Kind = Literal["added", "removed", "changed"]
 class Place:
     """One difference. ``old`` is None for an addition, ``new`` for a removal.
 
-    If text was appended, ``grown`` is the appended part. If a set has changed, ``removed_members``
-    and ``added_members`` are the members that differ.
+    If text was appended, ``grown`` is the appended part.
     """
 
     path: tuple[PathItem, ...]
@@ -32,8 +31,6 @@ class Place:
     old: Any = None
     new: Any = None
     grown: str | None = None
-    removed_members: frozenset[Any] = frozenset()
-    added_members: frozenset[Any] = frozenset()
 
     @property
     def name(self) -> str:
@@ -116,9 +113,6 @@ class _Shift(NamedTuple):
 
 def _loaded(place: Place, types: Types) -> Place:
     """The place with the application's keys and values instead of their stored forms."""
-    if type(place.old) is type(place.new) and type(place.old) in (set, frozenset):
-        removed, added = map(types.load, map(frozenset, changed_members(place.old, place.new)))
-        place = replace(place, removed_members=removed, added_members=added)
     old, new = types.load(place.old), types.load(place.new)
     return replace(place, path=shown_path(place.path), old=old, new=new)
 

@@ -139,11 +139,3 @@ def test_an_object_that_differs_in_more_than_its_fields_is_one_place(new: Any) -
 def test_a_malformed_object_is_compared_whole() -> None:
     old, new = (document(data={"m": (OBJECT, "a:B", (n,), (), ())}) for n in ("x", "y"))
     assert [place.name for place in compare(old, new).places] == ["data.m"]
-
-
-def test_a_changed_set_names_the_members_that_differ() -> None:
-    """A member that is replaced by an equal one of another type counts too."""
-    old, new = document(data={"seen": {1, 2, "a"}}), document(data={"seen": {1.0, "a", "b"}})
-    (place,) = compare(old, new).places
-    assert (place.kind, place.old, place.new) == ("changed", {1, 2, "a"}, {1.0, "a", "b"})
-    assert (place.removed_members, place.added_members) == ({1, 2}, {1.0, "b"})

@@ -15,7 +15,7 @@ from tools.write_fixture import FIXTURES
 STORED = json.loads((FIXTURES / "classes-0.12.0.json").read_text())
 PRIVATE_ERRORS = json.loads((FIXTURES / "modules-0.12.0.json").read_text())["private_errors"]
 
-WITH_NEW_FIELDS = {"CheckpointPolicies", "CheckpointPolicy", "Config", "Place", "RecordedEffect"}
+WITH_NEW_FIELDS = {"CheckpointPolicies", "CheckpointPolicy", "Config", "RecordedEffect"}
 """These, or a part of them, have gained a field with a default since 0.12.0. That changes the exact
 digest, and a call finds its record by the digest of the essence."""
 
