@@ -411,4 +411,4 @@ def test_a_message_that_is_set_aside_shows_with_its_command(hw, url):
         assert "redeliver stranded" in shows(url + path, "Message set aside")
     shows(f"{url}/agents/stranded?tab=inbox", "Deliver the messages again")
     hw.delete("stranded")
-    eventually(lambda: "MessageSetAside" not in fetch(url).text, PATIENCE_S, "the alert ends")
+    eventually(lambda: "Message set aside" not in fetch(url).text, PATIENCE_S, "the alert ends")

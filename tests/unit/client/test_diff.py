@@ -30,3 +30,12 @@ def test_the_line_of_a_set_has_only_the_members_that_differ() -> None:
         added, both = (harness.hw.diff("a", 1, version) for version in (2, 3))
     assert list(difference_lines(added, None)) == [("yellow", "~ data.seen: ... + {100}")]
     assert list(difference_lines(both, None)) == [("yellow", "~ data.seen: ... - {7} + {100}")]
+
+
+def test_a_member_that_is_replaced_by_an_equal_one_of_another_type_is_shown():
+    with Harness() as harness, harness.hw.agent("a") as agent:
+        for members in ({1, "a"}, {1.0, "a"}):
+            with agent.change() as state:
+                state.data["seen"] = members
+        found = harness.hw.diff("a", 1, 2)
+    assert list(difference_lines(found, None)) == [("yellow", "~ data.seen: ... - {1} + {1.0}")]
