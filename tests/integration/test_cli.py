@@ -19,6 +19,7 @@ from headwater.cli import cli
 from headwater.cli.errors import Exit
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
+from headwater.kafka.topics import setup
 from headwater.log.snapshots.chunks import decode_snapshot, seal
 from headwater.log.snapshots.encoding import IndexEntry, Snapshot
 from headwater.log.snapshots.full_and_incremental import encode_entry, full_snapshot
@@ -299,6 +300,26 @@ def test_on_a_new_cluster_lists_are_empty(config: Config) -> None:
     assert run_json(new, "recover", "--all") == run_json(new, "verify", code=Exit.NOT_FOUND) == []
     assert "nothing was verified" in run(new, "verify").stderr
     assert run_json(new, "agents") == []
+
+
+@pytest.mark.parametrize("has_agents", [False, True])
+def test_a_start_works_while_the_first_node_creates_the_topics(config, has_agents, monkeypatch):
+    new = config.with_(prefix=f"{config.prefix}first-{has_agents}.")
+    if has_agents:
+        setup.connect_topics(new)
+    create_missing = setup.create_missing
+
+    def then_a_node_starts(*arguments):
+        try:
+            return create_missing(*arguments)
+        except headwater.TopicMismatch:
+            setup.connect_fleet(new)
+            raise
+
+    monkeypatch.setattr(setup, "create_missing", then_a_node_starts)
+    started = run(new, "start", "early", "--kind", "reader", "--yes")
+    assert started.exit_code == Exit.OK, started.output
+    assert [each["agent_id"] for each in run_json(new, "agents")] == ["early"]
 
 
 def test_the_shell_completes_agent_ids(filled: Config, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -40,7 +40,9 @@ def terminal(headwater_kafka, tmp_path, monkeypatch):
 def follow(page, terminal, variables=None):
     """Save the page's files, run its commands in one shell, and find the output that it shows."""
     for code in blocks(page, "python"):
-        Path(re.match(r"# (\w+\.py)\n", code)[1]).write_text(code)
+        path = Path(re.match(r"# (\w+\.py)\n", code)[1])
+        if not path.exists():  # else a node may be importing it
+            path.write_text(code)
     script = "".join(blocks(page, "sh")) + "wait\n"
     script = re.sub(r"(?m)^headwater diff [^#\n]*", r"\g<0> || [ $? = 1 ] ", script)
     variables = variables or environment(terminal.config)
@@ -69,7 +71,11 @@ def test_the_readmes_loop_continues_after_a_restart(terminal):
     first = terminal.start("first", "headwater", up)
     with ThreadPoolExecutor(1) as second_terminal, headwater.connect(terminal.config) as hw:
         output = second_terminal.submit(follow, "README.md", terminal)
-        eventually(lambda: pages_read(hw) > 2, 120, "the loop has begun")
+        eventually(
+            lambda: (output.done() and output.result()) or pages_read(hw) > 2,
+            120,
+            lambda: f"the loop has not begun:\n{first.tail()}",
+        )
         first.end()
         assert pages_read(hw) < 40
         terminal.start("second", "headwater", up)

@@ -30,7 +30,6 @@ from headwater.errors import (
 
 if TYPE_CHECKING:
     from headwater.client import Client
-    from headwater.kafka.topics.setup import TopicSpec
     from headwater.recovery import Recovery
 
 _CLIENT_LOGS = ("headwater.kafka", "headwater.recovery")
@@ -103,15 +102,15 @@ def check_topics(config: Config) -> int:
 @contextmanager
 def _connecting(config: Config) -> Iterator[Config]:
     """Settings that create no topics. The errors of the block get their causes."""
-    from headwater.kafka.topics.setup import ALL, FLEET
+    from headwater.kafka.topics.setup import ALL, FLEET, TopicsMissing
 
     silence_client_logs()
     try:
         yield config.with_(create_topics=False)
     except Unavailable as error:
         raise explained(config, error) from error
-    except TopicMismatch as error:
-        if _has_topics(config, ALL + FLEET):
+    except TopicsMissing as error:
+        if error.has_any(config, ALL + FLEET):
             raise
         raise NoTopics(
             f"{config.bootstrap_servers} has no topics {config.prefix}*: no agent has run there "
@@ -124,17 +123,15 @@ def fleet_config(ctx: click.Context | None = None, **settings: Any) -> Config:
 
     Raises :class:`NoTopics` if no node, detector or strategy ever ran there.
     """
-    from headwater.kafka.topics.setup import FLEET, connect_fleet
+    from headwater.kafka.topics.setup import FLEET, TopicsMissing, connect_fleet
 
     config = load_config(ctx, **settings)
     try:
         with _connecting(config) as existing:
             _command_meta()[_CHECKED] = config, connect_fleet(existing)
-    except NoTopics:
-        raise
-    except TopicMismatch as error:
+    except TopicsMissing as error:
         check_topics(config)
-        if _has_topics(config, FLEET):
+        if error.has_any(config, FLEET):
             raise
         raise NoTopics(
             f"{config.bootstrap_servers} has no node topics {config.prefix}*: no node has run "
@@ -197,13 +194,6 @@ def explained(config: Config, error: Unavailable) -> HeadwaterError:
         )
     causes = "; ".join(dict.fromkeys(each.str() for each in errors))
     return Unavailable(f"no Kafka answers at {config.bootstrap_servers}: {causes or error}")
-
-
-def _has_topics(config: Config, specs: Iterable[TopicSpec]) -> bool:
-    from headwater.kafka.clients import admin
-
-    topics = admin(config).list_topics(timeout=config.read_timeout.total_seconds()).topics
-    return any(config.topic(spec.name) in topics for spec in specs)
 
 
 def user(config: Config) -> str:

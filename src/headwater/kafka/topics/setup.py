@@ -107,6 +107,7 @@ __all__ = [
     "SOURCES",
     "TopicProblem",
     "TopicSpec",
+    "TopicsMissing",
     "accept_topics",
     "check_not_deleted",
     "check_topics",
@@ -144,6 +145,20 @@ _REFUSALS = (KafkaError.POLICY_VIOLATION, KafkaError.INVALID_CONFIG, KafkaError.
 _TIMESTAMP_LIMITS = ("message.timestamp.before.max.ms", "message.timestamp.difference.max.ms")
 _LARGEST_BATCH = "1000012"
 """A producer's 1,000,000 bytes and the log's header."""
+
+
+class TopicsMissing(TopicMismatch):
+    """Topics do not exist, and may not be created. ``existing`` names those that the cluster had at
+    that moment: a second look could find the others, if another process is creating them.
+    """
+
+    def __init__(self, message: str, existing: frozenset[str] = frozenset()) -> None:
+        super().__init__(message)
+        self.existing = existing
+
+    def has_any(self, config: Config, specs: Iterable[TopicSpec]) -> bool:
+        """Whether the cluster had one of these topics."""
+        return any(config.topic(spec.name) in self.existing for spec in specs)
 
 
 def key_topics(config: Config) -> tuple[TopicSpec, ...]:
@@ -327,9 +342,10 @@ def create_missing(
         )
     if missing and not config.create_topics:
         names = ", ".join(config.topic(spec.name) for spec in missing)
-        raise TopicMismatch(
+        raise TopicsMissing(
             f"missing topics: {names}; make them with `headwater doctor --fix`, allow it with "
-            "HEADWATER_CREATE_TOPICS=true, or give an administrator `headwater topics plan`"
+            "HEADWATER_CREATE_TOPICS=true, or give an administrator `headwater topics plan`",
+            frozenset(cluster.topics),
         )
     if missing:
         # Not asked again: another broker may not know the new topics yet.
