@@ -760,8 +760,10 @@ class StateView(Proxy):
         recorder = self._recorder
         return recorder.current(recorder.whole(recorder.document))
 
-    def __setitem__(self, key: Never, value: object) -> Never:
+    def __setitem__(self, key: Never, value: object = None) -> Never:
         raise TypeError(f"a state is not a dict; keep your own values in state.data[{key!r}]")
+
+    __delitem__ = __setitem__
 
     def __repr__(self) -> str:
         fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in FIELDS)

@@ -378,3 +378,5 @@ def test_a_runtime_entry_is_set_whole_even_if_it_keeps_a_part(recorder, name, ol
 def test_a_state_that_is_used_as_a_dict_points_to_data(state):
     with pytest.raises(TypeError, match=r"state\.data\['count'\]"):
         state["count"] = 1
+    with pytest.raises(TypeError, match=r"state\.data\['count'\]"):
+        del state["count"]
