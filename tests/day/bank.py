@@ -49,7 +49,7 @@ class Bank(ThreadingHTTPServer):
         """The node and the entry of each booking whose reply is held."""
         self.held_quotes = []
         self.slow_askers = set()
-        """While bookings are held, so are the quotes of these agents."""
+        """The agents whose quotes are held instead of their bookings."""
         self.may_reply = threading.Event()
         self.may_reply.set()
 
@@ -64,10 +64,11 @@ class Bank(ThreadingHTTPServer):
 
 class _Request(BaseHTTPRequestHandler):
     def do_POST(self):
-        self.server.entries.append(self.path[1:])
-        if not self.server.may_reply.is_set():
-            self.server.held.append((self.headers["Node"], self.path[1:]))
-            self.server.may_reply.wait(60)
+        bank, entry = self.server, self.path[1:]
+        bank.entries.append(entry)
+        if not bank.may_reply.is_set() and agent_of(entry) not in bank.slow_askers:
+            bank.held.append((self.headers["Node"], entry))
+            bank.may_reply.wait(60)
         time.sleep(REPLY_AFTER_S)
         self._reply("booked")
 
