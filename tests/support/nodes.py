@@ -280,15 +280,26 @@ class NodeFleet(Fleet):
         """Wait until every agent is owned once, and every failure has its detection, actions and
         outcome in the audit; but for those of a component where what is wrong still is, and, unless
         ``slow``, for degradations, which may take minutes.
+
+        A further step in the recovery of a known failure is progress. After a partition, one such
+        step for each node reads all of that node's states from the log.
         """
         wrong: list[str] = []
+        counts: set[int] = set()
+        known = [failure.failure_id for failure in self.sight.seen()]
 
-        def unsettled() -> int:
+        def is_settled() -> bool:
             wrong[:] = [*self._misplaced(), *self.sight.unfinished(apart_from, slow=slow)]
-            return len(wrong)
+            counts.add(len(wrong))
+            return not wrong
+
+        def progress() -> str:
+            return f"{min(counts)} missing after {len(self.sight.steps_begun(known))} steps"
 
         what = "every agent has one owner, all failures are dealt with"
-        count_down(unsettled, timeout_s, lambda: self._explained(what, wrong), step_s=0.1)
+        eventually(
+            is_settled, timeout_s, lambda: self._explained(what, wrong), 0.1, progress=progress
+        )
 
     def _explained(self, what: str, wrong: list[str]) -> str:
         return "\n".join([what, *wrong[:8], self.tails()])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -146,6 +146,15 @@ class Sight:
                 if step.name.endswith(".restore") and step.detail.get("layer") in layers
             ]
         return dict(Counter(done))
+
+    def steps_begun(self, failure_ids: Iterable[str]) -> set[tuple[str, str]]:
+        """The steps of these failures' recoveries, without the numbers of their attempts."""
+        with self.lock:
+            return {
+                (each, step.name.partition(".")[2])
+                for each in self.outcomes.keys() & set(failure_ids)
+                for step in self.outcomes[each].steps
+            }
 
     def unfinished(self, apart_from: str = "", *, slow: bool = True) -> list[str]:
         """For each failure, what is missing in the audit: its detection, its actions or its
