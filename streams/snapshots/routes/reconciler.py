@@ -12,6 +12,7 @@ act; it normally writes the route and does the duties itself.
 
 from __future__ import annotations
 
+import gc
 import logging
 import threading
 import time
@@ -564,3 +565,6 @@ class Reconciler:
         client, self._client = self._client, None
         if client is not None:
             client.close()
+            del client
+            # Reference cycles keep its caches, and a compactor's collector runs rarely by itself.
+            gc.collect()
