@@ -268,8 +268,14 @@ class Reconciler:
             self._spare.remove(self._accumulators, now_s)
         self._complete_lists()
         self._review_waits(now_s)
-        if not self._working and now_s - self._client_used_s > _IDLE_CLIENT_S:
+        self._free_idle_client(now_s)
+
+    def _free_idle_client(self, now_s: float) -> None:
+        is_idle = not self._working and now_s - self._client_used_s > _IDLE_CLIENT_S
+        if is_idle and self._client is not None:
             self._disconnect()
+            # Reference cycles keep its caches, and a compactor's collector runs rarely by itself.
+            gc.collect()
 
     def _update_grace(self) -> None:
         self._grace_s = round_trips_of(self._config).patience_s(GRACE_S, _GRACE_TRIPS)
@@ -565,6 +571,3 @@ class Reconciler:
         client, self._client = self._client, None
         if client is not None:
             client.close()
-            del client
-            # Reference cycles keep its caches, and a compactor's collector runs rarely by itself.
-            gc.collect()
