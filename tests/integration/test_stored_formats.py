@@ -29,7 +29,7 @@ from tests.support.processes import eventually
 from tests.support.restoring import restored
 from tests.support.stage import compacting
 from tests.support.stored import assert_verified, assert_whole, command, installed, saved
-from tools.write_fixture import hashes, read_fixture, rendered, versions
+from tools.write_fixture import hashes, read_fixture, rendered
 
 pytestmark = pytest.mark.kafka
 
@@ -105,7 +105,11 @@ def test_the_operations_of_format_5_lead_to_the_same_versions(headwater_kafka, t
         config = fresh_config(headwater_kafka, partitions=None, profile="default")
         restored(config, saved(edits, tmp_path))
     with headwater.connect(config, types=[Profile]) as hw:
-        assert versions(hw, "edited") == edits["versions"]
+        # A backup has no events, so it begins with the first snapshot, after four initial values.
+        first = 1 if source == "topics" else 4
+        numbers = range(first, hw.recover("edited").version + 1)
+        found = [rendered(hw.at("edited", number).state) for number in numbers]
+        assert found == edits["versions"][first - 1 :]
         assert hashes(hw)["edited"][1] == edits["hashes"]["edited"][1]
         assert_verified(hw)
 
