@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -550,15 +550,19 @@ def difference_lines(found: Difference, width: int | None) -> Iterator[tuple[str
         yield colour, f"{mark} {name}: {_values(place, width)}"
 
 
-def _values(place: Place, width: int | None) -> str:
-    from headwater.state.diff import changed_members
+def _only_in(members: Iterable[Any], others: Iterable[Any]) -> set[Any]:
+    """The difference of two sets, in which 1 and 1.0 are different members."""
+    shown = set(map(repr, others))
+    return {member for member in members if repr(member) not in shown}
 
+
+def _values(place: Place, width: int | None) -> str:
     if place.kind == "removed":
         return _short(place.old, width)
     if place.grown is not None:
         return f"... + {_short(place.grown, width)}"
     if type(place.old) is type(place.new) and type(place.old) in (set, frozenset):
-        signed = zip("-+", changed_members(place.old, place.new), strict=True)
+        signed = ("-", _only_in(place.old, place.new)), ("+", _only_in(place.new, place.old))
         parts = [f"{sign} {_short(members, width)}" for sign, members in signed if members]
         return " ".join(["...", *parts])
     if place.kind == "added":
