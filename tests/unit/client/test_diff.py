@@ -1,5 +1,7 @@
 """What ``hw.diff`` and ``headwater diff`` report."""
 
+from dataclasses import dataclass
+
 from headwater.cli.agents.show import difference_lines
 from headwater.testing import Harness
 
@@ -39,3 +41,17 @@ def test_a_member_that_is_replaced_by_an_equal_one_of_another_type_is_shown():
                 state.data["seen"] = members
         found = harness.hw.diff("a", 1, 2)
     assert list(difference_lines(found, None)) == [("yellow", "~ data.seen: ... - {1} + {1.0}")]
+
+
+@dataclass(frozen=True)
+class Seat:
+    row: int
+
+
+def test_the_line_of_a_set_shows_a_member_that_is_an_object():
+    with Harness(types=[Seat]) as harness, harness.hw.agent("a") as agent:
+        for members in ({Seat(1)}, {Seat(1), Seat(2)}):
+            with agent.change() as state:
+                state.data["taken"] = members
+        found = harness.hw.diff("a", 1, 2)
+    assert list(difference_lines(found, None)) == [("yellow", "~ data.taken: ... + {Seat(row=2)}")]
