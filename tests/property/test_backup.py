@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -23,6 +24,7 @@ DEEDS = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(DEEDS, st.integers(0, 2)), min_size=20, max_size=80))
 @settings(max_examples=examples(120))
 def test_any_history_is_backed_up_and_given_back(deeds: list[tuple[str, int]]) -> None:

@@ -48,6 +48,7 @@ def test_round_trip(value: Any) -> None:
     assert pack(unpack(pack(value))) == pack(value)
 
 
+@pytest.mark.slow
 @own.patient
 @given(own.documents, own.documents, st.lists(own.ops | own.rubbish, max_size=3))
 def test_sharing_changes_neither_the_fold_nor_what_was_shared(first, second, ops):

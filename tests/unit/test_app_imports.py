@@ -50,6 +50,7 @@ print(service.log.name)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefixes", [("", "headwater."), ("headwater.", "")])
 def test_both_spellings_are_one_module_in_either_order(tmp_path, prefixes):
     assert python("-c", BOTH_SPELLINGS, *prefixes, cwd=tmp_path) == "headwater.strategies\n"

@@ -42,6 +42,7 @@ def python(code, keys=""):
     return done
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rest", ["import missing", "import headwater; headwater.connect().open(); os.abort()"]
 )

@@ -44,6 +44,7 @@ def python(*words):
     return subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_gevent_is_refused_by_name():
     program = """
 from gevent import monkey

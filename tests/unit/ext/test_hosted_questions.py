@@ -164,6 +164,7 @@ def order_graph(node=approve):
     return StateGraph(Order).add_node("ask", node).add_edge(START, "ask").compile()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nested", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_an_answer_follows_update_state_if_the_question_is_the_same(nested):
     kind = hosting(order_graph(order_graph()) if nested else order_graph())

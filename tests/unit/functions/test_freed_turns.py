@@ -80,6 +80,7 @@ def test_a_check_decides_again_once_the_payment_is_withdrawn(function):
         assert (h.state("c").step, bank.amounts) == (1, [5, 5])
 
 
+@pytest.mark.slow
 def test_neither_a_crash_nor_a_second_restore_skips_the_decision():
     chat = paying(headwater.function, bank := Bank(), check=lambda *_: None)
 

@@ -71,6 +71,7 @@ def test_a_call_that_a_deploy_adds_to_an_ended_block_waits_for_a_permit():
         assert h.hw.result("p") == 1
 
 
+@pytest.mark.slow
 def test_a_saga_is_undone_if_its_turn_ends_while_its_task_sleeps(shop):
     @headwater.function
     async def trip(ctx):
@@ -226,6 +227,7 @@ def test_a_task_that_waits_for_a_permit_runs_its_finally_block_before_the_turn_e
         assert (h.status("t"), shop.log) == ("failed", ["book seat", "book meal", "refund seat"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("permits", [1, 2])
 @pytest.mark.parametrize("refused_at", range(3))
 def test_a_cancellation_passes_a_group_whose_saga_failed_beside_queued_tasks(

@@ -163,6 +163,7 @@ def test_a_deadline_makes_no_call_in_finally(shop):
         assert (h.status("s"), shop.log) == ("paused", [])
 
 
+@pytest.mark.slow
 def test_parallel_tasks_are_replayed_in_the_order_in_which_their_calls_ended(shop):
     async def quote(number):
         await held_up(0.002 * (3 - number))

@@ -104,6 +104,7 @@ def test_the_books_are_exact_wherever_the_node_dies(provider, billing):
     assert set(repeats) == {0, 1} and points > 30
 
 
+@pytest.mark.slow
 def test_lost_replies_of_the_bank_and_crashes_cause_no_second_payment(provider, billing):
     def scenario(harness):
         billing.transfers.clear()
@@ -211,6 +212,7 @@ def test_a_stop_during_a_question_tells_the_model_what_was_paid(provider, billin
     assert list(billing.transfers.values()) == [PAID_17]
 
 
+@pytest.mark.slow
 def test_a_stop_during_a_transfer_lets_it_finish_wherever_the_node_dies(provider, billing):
     real = billing.transfer
 

@@ -105,6 +105,7 @@ def test_a_deploy_may_change_the_key_of_a_failing_call_but_no_argument(key, inde
         assert (h.status("o"), len(dict(bank.charges))) == (status, 1)
 
 
+@pytest.mark.slow
 def test_equal_calls_with_their_own_uuids_are_all_made():
     bank = Bank()
 

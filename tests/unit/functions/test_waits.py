@@ -17,6 +17,7 @@ def twice(function):
     return twice
 
 
+@pytest.mark.slow
 def test_a_late_answer_does_not_answer_the_next_question(twice):
     def scenario(h):
         h.start("a", kind=twice)
@@ -86,6 +87,7 @@ def chat(function):
     return chat
 
 
+@pytest.mark.slow
 def test_a_turn_answers_its_call_or_the_call_that_answers_its_question(chat):
     def scenario(h):
         h.start("c", kind=chat)
@@ -99,6 +101,7 @@ def test_a_turn_answers_its_call_or_the_call_that_answers_its_question(chat):
     crash_at_every_point(scenario, chat)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("turns", [100, pytest.param(10_000, marks=pytest.mark.long)])
 def test_a_turn_takes_three_changes_and_leaves_no_bookkeeping(chat, turns):

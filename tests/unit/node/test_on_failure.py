@@ -59,6 +59,7 @@ class Parent(HostedAgent):
         return Wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [lambda _: Failed("no car"), fails_by_then, raises])
 def test_a_child_cleans_up_once_before_its_parent_hears_of_the_failure(end):
     def scenario(harness):

@@ -19,6 +19,7 @@ def s3():
         yield server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "rule", "warns"),
     [

@@ -73,6 +73,7 @@ def test_wrong_arguments_send_nothing(function, arguments, options, problem):
         assert h.sent("out") == []
 
 
+@pytest.mark.slow
 def test_equal_records_are_written_once_each_wherever_the_node_dies(function):
     @function
     async def job(ctx, _):

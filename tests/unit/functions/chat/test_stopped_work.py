@@ -31,6 +31,7 @@ def test_a_payment_with_its_own_key_and_a_lost_reply_is_finished(function, shop)
         check_stopped(h, "book room")
 
 
+@pytest.mark.slow
 def test_an_approved_payment_with_its_own_key_is_finished_at_any_crash(function):
     harnesses = []
 
@@ -178,6 +179,7 @@ def test_a_handlers_payment_keeps_its_key_after_a_restore(function, shop):
     assert len(set(shop.log)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_first", [False, True])
 def test_a_payment_with_its_own_key_is_finished_at_any_crash(function, is_first):
     harnesses = []

@@ -163,6 +163,7 @@ def test_only_the_open_saga_is_undone_at_any_crash(function, shop):
     crash_at_every_point(scenario, chat := chat_of(function, work), max_faults=3, samples=15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_id", [False, True])
 def test_an_answer_after_the_stop_is_refused_at_any_crash(function, shop, by_id):
     async def work(ctx):

@@ -75,6 +75,7 @@ def test_a_fork_asks_about_each_undo_of_an_inherited_saga(function, shop, option
         assert (h.status("copy"), shop.log[3:]) == ("failed", refunds)
 
 
+@pytest.mark.slow
 def test_a_forks_check_finds_the_originals_refund(function, shop):
     def scenario(h):
         shop.log.clear()

@@ -266,6 +266,7 @@ async def in_group(works):
             group.create_task(each)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("together", [in_group, lambda works: asyncio.gather(*works)])
 def test_a_refusal_undoes_the_siblings_that_were_still_running(shop, together):
     async def book(item):
@@ -627,6 +628,7 @@ def test_a_bug_makes_neither_undo_nor_finally_calls_until_a_cancellation(functio
         assert (h.status("t"), shop.log) == ("cancelled", ["book a", "refund lock", "refund a"])
 
 
+@pytest.mark.slow
 def test_a_caught_exception_makes_the_calls_of_its_finally_blocks(function, shop):
     @contextlib.asynccontextmanager
     async def locked(ctx, item):

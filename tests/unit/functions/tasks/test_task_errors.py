@@ -60,6 +60,7 @@ async def returning_exceptions(*works):
         assert isinstance(each, KeyError)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("together", [asyncio.gather, in_group, returning_exceptions])
 def test_a_tasks_exception_that_is_caught_makes_the_calls_in_finally(shop, together):
     @headwater.function

@@ -119,6 +119,7 @@ def test_an_interrupted_patch_changes_nothing() -> None:
         assert canonical(document) == canonical(DOCUMENT if interrupted else done)
 
 
+@pytest.mark.slow
 def test_an_interrupted_draft_can_be_taken_back() -> None:
     """At whichever line the exception comes, the rollback gives the document as it was."""
     document = copy_value(DOCUMENT)
@@ -128,6 +129,7 @@ def test_an_interrupted_draft_can_be_taken_back() -> None:
         assert canonical(document) == canonical(DOCUMENT)
 
 
+@pytest.mark.slow
 def test_a_change_that_goes_on_after_an_exception_is_whole_or_refused() -> None:
     """Where the agent's own code catches the exception, its patch has all that its state shows."""
     document = copy_value(DOCUMENT)
