@@ -31,6 +31,8 @@ from headwater.tiers import MAX_VALUE_BYTES, Tier, open_tier
 from tests.support.postgres import NoPostgres, pgbouncer, postgres
 from tests.support.tiers import HOSTILE_KEYS, KEYS, Place, large_value, save_for_ever
 
+pytestmark = pytest.mark.slow
+
 # Memory ends with its process: nothing of it can be reopened, or left behind by a kill.
 DURABLE = ["file", "sqlite", "postgres"]
 KINDS = ["memory", *DURABLE]
@@ -373,7 +375,6 @@ def test_reading_creates_no_table(postgres_url):
         open_tier(url, must_exist=True)
 
 
-@pytest.mark.slow
 def test_a_locked_table_times_out_and_a_dropped_one_is_not_empty(postgres_url):
     url = f"{postgres_url}?table=locked&call_timeout=3s"
     with open_tier(url) as tier, psycopg.connect(postgres_url) as other:

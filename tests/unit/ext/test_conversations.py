@@ -24,6 +24,8 @@ from headwater.testing import Harness, crash_at_every_point
 from tests.support.answers import answer_open
 from tests.support.graphs import AES, chat, history, on, said, say, text
 
+pytestmark = pytest.mark.slow
+
 SMALL = {"max_state_bytes": 128 << 10}
 """Threads fill a page within a few turns of `LONG_WORDS`."""
 LONG_WORDS = [text(n, 3000) for n in range(5)]

@@ -20,6 +20,8 @@ from tests.support.answers import answer_open
 from tests.support.graphs import CHANNELS, chat, said
 from tests.support.hosting import ID, THREAD, data, hosting, line, outside, unused
 
+pytestmark = pytest.mark.slow
+
 
 class Trail(TypedDict):
     ran: Annotated[list, operator.add]

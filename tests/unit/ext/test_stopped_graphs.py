@@ -28,7 +28,7 @@ from tests.support.answers import answer_open
 from tests.support.graphs import AES, CHANNELS, chat, text
 from tests.support.hosting import ID, THREAD, answer, data, hosting, shown, unused
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 CUT = "The turn was stopped before this call returned a result."
 

@@ -11,6 +11,8 @@ import headwater
 from headwater import AgentCancelled
 from headwater.testing import Harness, crash_at_every_point
 
+pytestmark = pytest.mark.slow
+
 both = pytest.mark.parametrize("is_async", [False, True], ids=["plain", "async"])
 
 

@@ -25,6 +25,8 @@ from headwater.process.supervise import (
 )
 from tests.support.processes import ROOT, eventually
 
+pytestmark = pytest.mark.slow
+
 QUICK = LivenessTimeouts(first_s=20.0, silence_s=0.5, orderly_s=0.2, again_s=0.05, longest_s=0.1)
 
 NOTE = """

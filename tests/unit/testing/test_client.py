@@ -12,6 +12,8 @@ from headwater import AsyncClient, Client, Done, HostedAgent, Wait
 from headwater.errors import AgentFailed, AgentOwned, CallFailed, ConfigError, ResultTimeout
 from headwater.testing import Harness, crash_at_every_point, fleet
 
+pytestmark = pytest.mark.slow
+
 
 class Chat(HostedAgent):
     async def step(self, agent):

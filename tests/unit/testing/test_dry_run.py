@@ -15,6 +15,8 @@ from headwater.node.hosted import kinds_of
 from headwater.testing import Harness, dry_run
 from headwater.testing.dry_run import DryRun
 
+pytestmark = pytest.mark.slow
+
 made = []
 down = set()
 

@@ -30,6 +30,8 @@ from headwater.web import Caller, Exposed, WebLimits, app
 from headwater.web.chat_events import ClientMessages
 from headwater.web.conversation import Conversation
 
+pytestmark = pytest.mark.slow
+
 CALL = {"id": "c1", "type": "function", "function": {"name": "pay", "arguments": '{"euros": 5}'}}
 LANGCHAIN_CALL = {"id": "c1", "name": "pay", "args": {"euros": 5}}
 paid, outages = [], []
@@ -477,7 +479,6 @@ def test_a_function_may_append_bare_texts_at_its_end(page):
         assert list(chat.messages.items()) == before
 
 
-@pytest.mark.slow
 def test_a_loop_shows_its_messages_as_they_are_at_each_wait(page):
     chat = page(looping)
     for text in "abc":

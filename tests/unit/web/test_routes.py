@@ -30,6 +30,8 @@ from headwater.state.values.codec import MAX_DEPTH
 from headwater.testing import Harness
 from headwater.web import Caller, Exposed, WebAction, WebLimits, app, bearer, owner_of
 
+pytestmark = pytest.mark.slow
+
 
 class Item(BaseModel):
     name: str

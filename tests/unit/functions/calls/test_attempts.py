@@ -10,6 +10,8 @@ from headwater.state.runtime.journal import JOURNAL, NOTES
 from headwater.testing import Harness
 from tests.unit.functions.books import Bank, deploy, order_of, running
 
+pytestmark = pytest.mark.slow
+
 both_calls = pytest.mark.parametrize("method", ["read", "model"])
 
 

@@ -14,6 +14,8 @@ from headwater.testing.transactions import _MemoryWriter
 from tests.unit.functions.chat.test_turn_stop import chat_of
 from tests.unit.functions.test_freed_turns import decide, restore, run_and_restore, say
 
+pytestmark = pytest.mark.slow
+
 
 def values(h, topic="out"):
     return [each.value.decode() for each in h.sent(topic)]
@@ -73,7 +75,6 @@ def test_wrong_arguments_send_nothing(function, arguments, options, problem):
         assert h.sent("out") == []
 
 
-@pytest.mark.slow
 def test_equal_records_are_written_once_each_wherever_the_node_dies(function):
     @function
     async def job(ctx, _):

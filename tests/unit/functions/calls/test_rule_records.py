@@ -8,6 +8,8 @@ import pytest
 import headwater
 from tests.unit.functions.books import Bank, deploy, directly, in_task, order_of, running
 
+pytestmark = pytest.mark.slow
+
 
 def steps_of(bank, *names):
     """Work that takes the named steps in order."""

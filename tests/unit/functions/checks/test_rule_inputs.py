@@ -13,6 +13,8 @@ from pydantic_ai.messages import ModelRequest
 from headwater.testing import Harness
 from tests.unit.functions.books import Bank, deploy, order_of, running
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Cart:

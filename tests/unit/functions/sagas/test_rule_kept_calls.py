@@ -11,6 +11,8 @@ from headwater.testing import Harness
 from tests.support.suppliers import SoldOut
 from tests.unit.functions.books import Bank, deploy, directly, in_task, order_of, running
 
+pytestmark = pytest.mark.slow
+
 REJECTED = Failed("not approved")
 
 

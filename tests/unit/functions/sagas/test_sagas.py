@@ -11,6 +11,8 @@ from tests.support.delays import held_up
 from tests.support.suppliers import SoldOut
 from tests.unit.functions.sagas.test_saga_accounts import decide
 
+pytestmark = pytest.mark.slow
+
 UNDONE = ["book a", "book b", "refund b", "refund a"]
 
 
@@ -41,7 +43,6 @@ def parent_of(kind):
     return parent
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last", "status"), [("sold out", "failed"), ("fail", "failed"), ("wait", "cancelled")]
 )
@@ -266,7 +267,6 @@ async def in_group(works):
             group.create_task(each)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("together", [in_group, lambda works: asyncio.gather(*works)])
 def test_a_refusal_undoes_the_siblings_that_were_still_running(shop, together):
     async def book(item):
@@ -529,7 +529,6 @@ def test_a_failure_after_a_question_with_a_literal_text_is_undone(function, shop
         assert (h.status("o"), shop.log) == ("failed", ["book a", "refund a"])
 
 
-@pytest.mark.slow
 def test_a_handler_of_the_cancellation_can_wait(function, shop):
     trip = trip_of(function, shop)
 
@@ -628,7 +627,6 @@ def test_a_bug_makes_neither_undo_nor_finally_calls_until_a_cancellation(functio
         assert (h.status("t"), shop.log) == ("cancelled", ["book a", "refund lock", "refund a"])
 
 
-@pytest.mark.slow
 def test_a_caught_exception_makes_the_calls_of_its_finally_blocks(function, shop):
     @contextlib.asynccontextmanager
     async def locked(ctx, item):

@@ -11,6 +11,8 @@ from headwater.testing import Harness, crash_at_every_point
 from tests.support.effect_model import EffectModel
 from tests.unit.producer.effects.test_effect_promises import make
 
+pytestmark = pytest.mark.slow
+
 WAYS = {
     "keyed": lambda name: {"name": name, "key": name},
     "keyless": lambda name: {"name": name},
@@ -82,7 +84,6 @@ def test_a_refusal_is_replayed_however_often_the_step_fails(booking, refund, wit
         assert (harness.result("trip"), list(bank.made)) == ("sold out", ["refund"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("count", "padding"), [(150, 0), (3, 800_000)])
 def test_refusals_are_replayed_if_they_are_many_or_the_state_is_nearly_full(count, padding):
     bank = Bank(*(f"car {n}" for n in range(count)), outages=2)

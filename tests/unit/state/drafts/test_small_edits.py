@@ -19,6 +19,8 @@ from headwater.testing.cluster import MemoryCluster
 from tests.support import outside_reader
 from tests.support.pages import applied
 
+pytestmark = pytest.mark.slow
+
 SIZE = 300
 MOST_BYTES = 1500
 """For all events of one edit, with a turn's own 900. Each value has 7,000 or more."""

@@ -18,6 +18,8 @@ from headwater.state.values import unknown_fields
 from headwater.state.values.objects import StoredObject, name_of
 from headwater.testing import Harness
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Ordinary:
