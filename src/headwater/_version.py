@@ -1,3 +1,3 @@
 """The number of this release. The build reads it from here."""
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
