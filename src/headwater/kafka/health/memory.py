@@ -9,7 +9,7 @@ from typing import Any
 
 import confluent_kafka
 
-_LEAKING_RELEASES = ("2.14.2", "2.15.0", "2.15.1", "2.16.0", "2.16.1", "2.16.2")
+_LEAKING_RELEASES = ("2.14.2", "2.15.0", "2.15.1", "2.16.0", "2.16.1", "2.16.2", "2.17.0")
 
 
 class ReferenceLeak:
