@@ -18,7 +18,7 @@ import confluent_kafka
 from headwater.kafka.login.tokens import BearerToken, TokenSource
 
 # Later releases, and Python without the GIL, wait in the constructor.
-_NEWEST_TESTED = (2, 16)
+_NEWEST_TESTED = (2, 17)
 # The constructor destroys a client whose token was refused, as an expired one is.
 _LEAST_LIFETIME_S = 3.0
 
